@@ -14,6 +14,7 @@ use crate::manifest::{Change, Cut, Manifest, durable_index};
 use crate::options::Options;
 use crate::planted::{self, Bug};
 use crate::recover::listing::{DirListing, FileNames};
+use crate::recover::scan::OnReadError;
 use crate::recover::{
     Chunks, RecoveryReport, TornManifest, choose_snapshot, classify, io_error, older_snapshot,
     save_torn_bytes,
@@ -55,8 +56,9 @@ impl<S: Storage> Log<S> {
     }
 
     /// Opens the log like [`open`](Self::open), even if no snapshot is readable and its first
-    /// entries have been reclaimed. Such a log cannot be replayed. It still provides the replica's
-    /// saved state and its last entries, and it can [`install`](Self::install) a copy.
+    /// entries have been reclaimed, or the disk cannot read an entry that a later one confirms. Such a log
+    /// must not be replayed. It still provides the replica's saved state and its last entries, and it
+    /// can [`install`](Self::install) a copy.
     pub fn open_for_repair(storage: S, options: Options) -> Result<Log<S>, OpenError> {
         let opened = Log::open_with(storage, options, History::MayBeMissing, |_| true, |_, _| ());
         opened.map(|(opened, ())| opened.log)
@@ -111,6 +113,10 @@ impl<S: Storage> Log<S> {
         let mut report = RecoveryReport { fresh: !listing.has_manifest, ..Default::default() };
         // 2. Restore the newest readable snapshot while reading the segments.
         let state = manifest.state();
+        let on_read_error = match history {
+            History::Required => OnReadError::Fail,
+            History::MayBeMissing => OnReadError::SkipIfConfirmed,
+        };
         let (restored, found) = storage.both(
             || {
                 let chosen = match choose_snapshot(&storage, state, &mut report, is_deferred) {
@@ -129,7 +135,7 @@ impl<S: Storage> Log<S> {
                     restore(ReplayBase { store_id, chunks }, source),
                 ))
             },
-            || classify::find(&storage, state),
+            || classify::find(&storage, state, on_read_error),
         );
         let (snapshot, older, restored) = restored?;
         // 3. Classify the entries. This needs both results, because a snapshot also confirms entries.

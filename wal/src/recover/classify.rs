@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use super::report::{CorruptEntries, LostSegment, RecoveryReport, TornTail};
-use super::{io_error, newer};
+use super::{UNREADABLE_BLOCKS_MAX, io_error, newer};
 use crate::error::{IndexRange, OpenError};
 use crate::format::entry::LogIndex;
 use crate::format::segment::{Footer, SegmentDefect, SegmentHeader, SegmentId, file_name};
@@ -16,7 +16,7 @@ use crate::manifest::{Cut, SegmentEnd, SegmentEntry, State};
 use crate::planted::{self, Bug};
 use crate::read::catalog::{Body, Catalog, SealedBody, Segment};
 use crate::read::retire::Retirement;
-use crate::recover::scan::{Scan, ScanTarget, scan};
+use crate::recover::scan::{OnReadError, Scan, ScanTarget, scan_with};
 use crate::storage::{BLOCK_BYTES, Storage, StorageFile, read_exact_at};
 use crate::write::seal::PendingSeal;
 
@@ -58,11 +58,13 @@ pub(crate) struct Classified<F> {
 pub(crate) fn find<S: Storage>(
     storage: &S,
     state: &State,
+    on_read_error: OnReadError,
 ) -> Result<FoundSegments<S::File>, OpenError> {
     let mut segments = Vec::with_capacity(state.segments.len());
     for (&id, &entry) in &state.segments {
         let name = file_name(id, entry.generation);
-        let state_on_disk = match inspect_segment(storage, state, id, &entry, &name) {
+        let state_on_disk = match inspect_segment(storage, state, id, &entry, &name, on_read_error)
+        {
             Ok(state_on_disk) => state_on_disk,
             Err(InspectError::Newer(found)) => return Err(newer(name, found)),
             Err(InspectError::Defect(defect)) => SegmentState::Lost(defect),
@@ -307,6 +309,7 @@ fn inspect_segment<S: Storage>(
     id: SegmentId,
     entry: &SegmentEntry,
     name: &str,
+    on_read_error: OnReadError,
 ) -> Result<SegmentState<S::File>, InspectError> {
     match entry.end {
         SegmentEnd::Sealed { file_bytes, .. } => {
@@ -336,7 +339,7 @@ fn inspect_segment<S: Storage>(
                 first: entry.first,
                 end: cut.map(|cut| cut.entries_end),
             };
-            let scanned = scan(&file, target)?;
+            let scanned = scan_with(&file, target, on_read_error)?;
             if let Some(found) = scanned.newer {
                 return Err(InspectError::Newer(found));
             }
@@ -481,6 +484,3 @@ fn gaps(locations: &[EntryLocation], first: LogIndex, last: LogIndex) -> Vec<Ind
     }
     gaps
 }
-
-/// The most read errors to tolerate while searching for a footer. Each may take the disk several seconds.
-const UNREADABLE_BLOCKS_MAX: usize = 16;

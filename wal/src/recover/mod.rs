@@ -140,6 +140,8 @@ pub(crate) fn io_error(what: &'static str, file: &str, source: io::Error) -> Ope
     OpenError::Io { what, file: file.to_owned(), source }
 }
 
+/// The most read errors to tolerate in a scan, or in the search for a footer. Each may take the disk several seconds.
+const UNREADABLE_BLOCKS_MAX: usize = 16;
 const COPY_BYTES: usize = 1 << 20;
 /// The format of segments, entries and snapshots that this version reads and writes.
 pub const FORMAT: u16 = 1;

@@ -11,6 +11,7 @@ use std::io;
 
 use xxhash_rust::xxh3::Xxh3;
 
+use super::UNREADABLE_BLOCKS_MAX;
 use crate::format::entry::{Defect, EntryHeader, HEADER_BYTES, LogIndex, check_payload};
 use crate::format::segment::{ENTRIES_START, is_footer};
 use crate::format::segment_index::{EntryLocation, is_index_block};
@@ -72,11 +73,28 @@ pub(crate) struct ScanTarget {
     pub end: Option<u64>,
 }
 
+/// What a scan does about a block that the disk cannot read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnReadError {
+    Fail,
+    /// Treats the block as corrupt, if later entries confirm it. Otherwise the scan fails, because the block may hide the
+    /// end of the log. The error may pass, so this is only for a log that is about to be replaced.
+    SkipIfConfirmed,
+}
+
 /// Scans a segment from its first entry to the end of the file, or to `target.end`.
 pub(crate) fn scan<F: StorageFile>(file: &F, target: ScanTarget) -> io::Result<Scan> {
+    scan_with(file, target, OnReadError::Fail)
+}
+
+pub(crate) fn scan_with<F: StorageFile>(
+    file: &F,
+    target: ScanTarget,
+    on_read_error: OnReadError,
+) -> io::Result<Scan> {
     // A recorded end may lie beyond the end of a truncated file.
     let end = file.len()?.min(target.end.unwrap_or(u64::MAX));
-    let mut window = Window::new(file, end);
+    let mut window = Window { on_read_error, ..Window::new(file, end) };
     let mut scan = Scan {
         locations: Vec::new(),
         totals: Totals::default(),
@@ -94,6 +112,12 @@ pub(crate) fn scan<F: StorageFile>(file: &F, target: ScanTarget) -> io::Result<S
     let mut at = ENTRIES_START;
     while at < end {
         at = scan.step(&mut window, target, at)?;
+    }
+    if let Some((position, error)) = window.unreadable.into_iter().max_by_key(|(at, _)| *at) {
+        let next = scan.locations.iter().find(|location| location.position() > position);
+        if next.is_none_or(|next| next.index.previous() > scan.confirmed) {
+            return Err(error);
+        }
     }
     Ok(scan)
 }
@@ -206,12 +230,22 @@ pub(crate) struct Window<'a, F> {
     bytes: AlignedBuf,
     start: u64,
     end: u64,
+    on_read_error: OnReadError,
+    /// The positions of the blocks that were replaced with zeros, and their errors.
+    unreadable: Vec<(u64, io::Error)>,
 }
 
 impl<'a, F: StorageFile> Window<'a, F> {
     pub fn new(file: &'a F, end: u64) -> Window<'a, F> {
         let bytes_max = usize::try_from(end).map_or(WINDOW_BYTES, |end| end.min(WINDOW_BYTES));
-        Window { file, bytes: BufferPool::new(0).take(bytes_max), start: 0, end }
+        Window {
+            file,
+            bytes: BufferPool::new(0).take(bytes_max),
+            start: 0,
+            end,
+            on_read_error: OnReadError::Fail,
+            unreadable: Vec::new(),
+        }
     }
 
     /// Returns `len` bytes at a position, or fewer at the end.
@@ -226,14 +260,38 @@ impl<'a, F: StorageFile> Window<'a, F> {
             self.bytes.resize(ahead.next_multiple_of(BLOCK_BYTES));
             self.start = at;
             let read = match planted::is(Bug::TrustPageCache) {
-                true => self.file.read_at(at, &mut self.bytes)?,
-                false => self.file.read_uncached_at(at, &mut self.bytes)?,
+                true => self.file.read_at(at, &mut self.bytes),
+                false => self.file.read_uncached_at(at, &mut self.bytes),
+            };
+            let read = match read {
+                Err(_) if self.on_read_error == OnReadError::SkipIfConfirmed => {
+                    self.read_each_block()?
+                }
+                read => read?,
             };
             self.bytes.resize(read.min(ahead));
         }
         let from = ((at - self.start) as usize).min(self.bytes.len());
         let to = (from + wanted as usize).min(self.bytes.len());
         Ok(&self.bytes[from..to])
+    }
+
+    /// Fills the buffer block by block, with zeros for the unreadable ones. Returns the number of bytes.
+    fn read_each_block(&mut self) -> io::Result<usize> {
+        let mut filled = 0;
+        for block in self.bytes.chunks_mut(BLOCK_BYTES) {
+            let position = self.start + filled as u64;
+            filled += match self.file.read_uncached_at(position, block) {
+                Ok(read) => read,
+                Err(error) if self.unreadable.len() == UNREADABLE_BLOCKS_MAX => return Err(error),
+                Err(error) => {
+                    self.unreadable.push((position, error));
+                    block.fill(0);
+                    block.len()
+                }
+            };
+        }
+        Ok(filled)
     }
 }
 

@@ -24,6 +24,7 @@ use crate::options::Options;
 use crate::read::catalog::{Body, SealedBody, Segment};
 use crate::recover::classify::{self, Classified};
 use crate::recover::listing::DirListing;
+use crate::recover::scan::OnReadError;
 use crate::recover::{RecoveryReport, choose_snapshot};
 use crate::snapshot::{Snapshot, SnapshotDefect, defects};
 use crate::storage::buffer::BufferPool;
@@ -365,7 +366,7 @@ impl<F: StorageFile> Inspected<F> {
             choose_snapshot(storage, state, &mut report, |_| true)?.map(|(snapshot, _)| snapshot);
         let replay_from = snapshot.as_ref().map_or(LogIndex::NONE, Snapshot::index);
         let recorded = durable_index::read(storage, state);
-        let found = classify::find(storage, state)?;
+        let found = classify::find(storage, state, OnReadError::Fail)?;
         let classified = found.classify(state, replay_from, recorded, &mut report);
         Ok(Inspected { classified, report, replay_from })
     }

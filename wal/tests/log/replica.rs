@@ -246,6 +246,20 @@ fn uncommitted_entries_are_replaced_from_any_index_and_applied_ones_never() {
 }
 
 #[test]
+fn a_log_with_an_unreadable_block_opens_for_repair_unless_that_may_hide_its_end() {
+    // Each entry has three blocks, and the second one starts at block 4.
+    for (block, expected) in [(1, Some(3)), (5, Some(3)), (7, None), (9, None), (10, None)] {
+        let storage = SimStorage::new(3);
+        append(&mut new_replica(&storage), 1, 3);
+        let position = block * 4_096;
+        storage.fail_reads(&files(&storage, "seg-")[0], position..position + 512).unwrap();
+        assert!(reopen(&storage).is_err());
+        let log = Log::open_for_repair(storage, crate::support::options());
+        assert_eq!(log.ok().map(|log| log.durable().0), expected, "block {block}");
+    }
+}
+
+#[test]
 fn space_is_reclaimed_only_up_to_the_purged_entry() {
     let mut log = new_replica(&SimStorage::new(3));
     for upto in [8, 16] {

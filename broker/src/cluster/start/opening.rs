@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use millpond_wal::{LogError, OpenError, ReadError};
+use rustix::io::Errno;
 
 use crate::cluster::forming::setup;
 use crate::cluster::repair::{Repair, repair};
@@ -41,13 +42,9 @@ pub(crate) async fn open_shard(
                 !matches!(error, millpond_queue::RestoreError::Format(_))
                     && setup::has_credentials(&config.data)
             }
-            Err(
-                OpenShardError::Log(OpenError::HistoryMissing { .. })
-                | OpenShardError::Replay(LogError::Read(ReadError::Io { .. })),
-            ) => {
-                matches!(millpond_wal::is_replica(storage), Ok(true))
+            Err(error) => {
+                needs_copy(error) && matches!(millpond_wal::is_replica(storage), Ok(true))
             }
-            Err(_) => false,
         };
         match (cannot_start, last_repair) {
             (true, Some(Repair::Done | Repair::TooFewVoters)) => {
@@ -111,6 +108,18 @@ async fn open(
         move || Shard::open_at(storage, clock, anchor.as_deref(), options, table_bytes, level);
     let opened = tokio::task::spawn_blocking(opening).await;
     opened.map_err(|e| StartError::io("recover", &config.data, io::Error::other(e)))
+}
+
+/// Returns whether the log cannot be opened because some of its data is gone, or is on a bad sector.
+fn needs_copy(error: &OpenShardError) -> bool {
+    match error {
+        OpenShardError::Log(OpenError::HistoryMissing { .. }) => true,
+        OpenShardError::Log(OpenError::Io { what: "read", source, .. })
+        | OpenShardError::Replay(LogError::Read(ReadError::Io { source, .. })) => {
+            Errno::from_io_error(source) == Some(Errno::IO)
+        }
+        _ => false,
+    }
 }
 
 fn save_corruption(

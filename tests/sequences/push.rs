@@ -25,6 +25,8 @@ pub const PUSHER: &str = "push";
 
 /// The reasons of `explain` that do not keep the broker from pushing a message now.
 const PASSING: [&str; 4] = ["no_consumer", "no_credit", "queued", "unsorted"];
+/// A status with which the receiver never responds.
+const UNSENT_STATUS: u32 = 502;
 /// The length of a push's lease under a manual clock.
 const LEASE_S: u64 = 12 * 3_600;
 
@@ -47,7 +49,12 @@ pub async fn set_up(user: &mut User) -> Result<()> {
         held: None,
         orphans: Vec::new(),
     });
-    configure(user, json!({"push_url": user.api.shared.receiver.origin})).await?;
+    let mut settings = json!({"push_url": user.api.shared.receiver.origin});
+    // With the default codes, the pusher would excuse a run of failures as an outage, which the book does not follow.
+    if user.plan.subscription["breaker_codes"].is_null() {
+        settings["breaker_codes"] = json!([UNSENT_STATUS]);
+    }
+    configure(user, settings).await?;
     pause(user).await
 }
 

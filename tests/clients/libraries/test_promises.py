@@ -132,7 +132,9 @@ def test_retries_follow_the_stated_backoff_or_the_chosen_wait_and_never_come_ear
 # Celery's `apply_async` has no such options.
 @pytest.mark.parametrize("shop", [way for way in WAYS if "celery" not in way], indirect=True)
 def test_a_send_can_choose_its_attempts_and_its_backoff(shop):
-    shop.start(max_attempts=3, backoff_initial=1, backoff_max=100)
+    # By default, push delivery takes four failing jobs without a success for an outage.
+    rules = {"breaker_code": "none"} if shop.way.runs_in_broker else {}
+    shop.start(max_attempts=3, backoff_initial=1, backoff_max=100, rules=rules)
     shop.service.script = lambda run: failure()
     shop.send_from_code(fewer={"max_attempts": 1}, more={"max_attempts": 5}, slower={"backoff_initial": 50}, plain={})
     limits = {"fewer": 1, "more": 5, "slower": 3, "plain": 3}
@@ -224,7 +226,10 @@ def test_a_few_bad_jobs_die_and_hold_up_no_other(shop):
     for healthy in names(5):
         shop.finish(*shop.send(healthy), shop.send_other())
         shop.advance(10)
-    assert shop.outcomes(*bad) == {"dead"} and [attempts(shop, job) for job in bad] == [[1, 2, 3]] * 3
+    # For push delivery, the third failure in a row may be an outage, and so costs no attempt.
+    third = [1, 1, 2, 3] if shop.way.runs_in_broker else [1, 2, 3]
+    assert shop.outcomes(*bad) == {"dead"}
+    assert sorted(attempts(shop, job) for job in bad) == [third, [1, 2, 3], [1, 2, 3]]
 
 
 # A task's job gets its whole `outage_max` instead.

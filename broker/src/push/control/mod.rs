@@ -49,9 +49,6 @@ const OUTAGE_MESSAGES: u32 = 3;
 /// This many deferred messages or more are a *batch*. Probes would take too long to find the
 /// healthy messages among them.
 const BATCH: usize = 16;
-/// This many failed connections in a row cannot be explained by a few dead servers beside a live
-/// one, even among the many retries of a batch.
-const BATCH_UNREACHABLE: u32 = 64;
 /// A message is bad once its blame has reached `BLAME_MAX`. A failure adds `CLEAR_BLAME` if the evidence is clear, and
 /// otherwise at most `UNCLEAR_BLAME`, if there has been a success since its last failure.
 const BLAME_MAX: f64 = 1.0;
@@ -180,7 +177,6 @@ pub(super) struct Controller {
     futile_retries: usize,
     /// The last time that a request started for a message that is not a suspect.
     unsuspected_at: Instant,
-    unreachable_in_a_row: u32,
 }
 
 #[derive(Copy, Clone)]
@@ -223,7 +219,6 @@ impl Controller {
             futile_until: now,
             futile_retries: 0,
             unsuspected_at: now,
-            unreachable_in_a_row: 0,
         }
     }
 
@@ -265,10 +260,6 @@ impl Controller {
         {
             report.signal = Signal::Broken;
         }
-        self.unreachable_in_a_row = match report.signal {
-            Signal::Unreachable => self.unreachable_in_a_row.saturating_add(1),
-            _ => 0,
-        };
         let known = self.suspects.remove(&ticket.offset);
         let known = known.filter(|suspect| now < suspect.failed_at + MEMORY);
         if report.signal == Signal::Accepted {
@@ -376,7 +367,6 @@ impl Controller {
             self.flakiness.recovered(earlier.failures, now);
         }
         self.futile_retries = 0;
-        self.futile_until = self.futile_until.min(now + DEFERRAL_MAX);
         let parties = self.parties_mut(ticket);
         if parties.fold(false, |was_real, party| party.recovered() | was_real) {
             self.suspects.values_mut().for_each(|it| it.outages = 0);
@@ -566,10 +556,7 @@ impl Controller {
         let is_deferred = |it: &&Suspect| !it.was_charged && now < it.failed_at + MEMORY;
         let mut deferred = self.suspects.values().rev().filter(is_deferred);
         Situation {
-            counts_retries: match deferred.nth(BATCH - 1) {
-                Some(_) => self.unreachable_in_a_row >= BATCH_UNREACHABLE,
-                None => self.unreachable_in_a_row >= OUTAGE_MESSAGES || !is_flaky,
-            },
+            counts_retries: !is_flaky && deferred.nth(BATCH - 1).is_none(),
             floor: self.window.natural_interval(),
             is_flaky,
             now,

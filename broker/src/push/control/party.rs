@@ -9,6 +9,7 @@ use super::pace::Pace;
 use super::tentative::TentativePace;
 use super::{CROWD, Limits, MEMORY, OUTAGE_MESSAGES, Report, Signal, Suspect, Ticket};
 
+const FLAKY_OUTAGE_MESSAGES: u32 = 16;
 /// Each false alarm doubles the time for which failures must last to be an outage, up to this many times.
 const FALSE_ALARMS_MAX: u32 = 4;
 const FALSE_ALARM_MEMORY: Duration = Duration::from_secs(600);
@@ -44,6 +45,8 @@ struct Failing {
     /// a batch or at a flaky endpoint. They may be bad messages with a few unlucky ones among them,
     /// which probes would take hours to find.
     unexplained: u32,
+    /// How many of those it takes. At a flaky endpoint, a few in a row are chance.
+    needed: u32,
 }
 
 /// The controller's view of the endpoint, in which a party judges a failure.
@@ -117,14 +120,19 @@ impl Party {
             _ => is_recent || suspect.signal == Signal::Unreachable,
         };
         if points_to_outage {
-            let begun = Failing { first_start: started, since: now, count: 0, unexplained: 0 };
+            let begun =
+                Failing { first_start: started, since: now, count: 0, unexplained: 0, needed: 0 };
             let failing = self.failing.get_or_insert(begun);
             failing.count = failing.count.saturating_add(1);
             let is_unexplained = is_recent && !suspect.was_excused && !report.is_retry;
             failing.unexplained = failing.unexplained.saturating_add(is_unexplained.into());
         }
-        if let Some(failing) = self.failing.as_mut().filter(|_| situation.counts_retries) {
-            failing.unexplained = failing.count;
+        if let Some(failing) = &mut self.failing {
+            failing.needed =
+                if situation.is_flaky { FLAKY_OUTAGE_MESSAGES } else { OUTAGE_MESSAGES };
+            if situation.counts_retries {
+                failing.unexplained = failing.count;
+            }
         }
 
         if signal == Signal::Declined {
@@ -191,7 +199,7 @@ impl Party {
         let wait =
             limits.outage_after * patience + self.failure_latency * (patience - 1) + self.latency;
         let since = self.down_since(now);
-        self.failing.is_some_and(|it| it.unexplained >= OUTAGE_MESSAGES)
+        self.failing.is_some_and(|it| it.unexplained >= it.needed)
             && since.is_some_and(|since| now >= since + wait)
     }
 

@@ -132,11 +132,12 @@ impl Window {
         // A 504 that comes as quickly as a success has not waited in a queue.
         let is_quick =
             self.newest.is_some() && took < (self.fastest * 3 / 2).min(circumstances.timeout / 2);
-        let was_first = self.newest.is_some_and(|newest| newest.number + 1 == ticket.number)
-            && ticket.accepted_before == circumstances.accepted;
+        let has_successes = ticket.accepted_before < circumstances.accepted;
+        let was_first =
+            !has_successes && self.newest.is_some_and(|it| it.number + 1 == ticket.number);
         // At a larger limit, even the first request may have shared a processor with too many others.
         self.is_stuck |= was_first && self.limit <= self.harmless(took * 2).max(1);
-        if is_overtaken || self.is_stuck {
+        if is_overtaken || (is_quick && has_successes) || self.is_stuck {
             self.evidence += HUNG_WEIGHT;
         }
         if self.evidence >= self.evidence_needed {

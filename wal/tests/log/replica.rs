@@ -250,7 +250,7 @@ fn a_log_with_an_unreadable_block_opens_for_repair_unless_that_may_hide_its_end(
     // Each entry has three blocks, and the second one starts at block 4.
     for (block, expected) in [(1, Some(3)), (5, Some(3)), (7, None), (9, None), (10, None)] {
         let storage = SimStorage::new(3);
-        append(&mut new_replica(&storage), 1, 3);
+        append(&mut replica_with_larger_segments(&storage), 1, 3);
         let position = block * 4_096;
         storage.fail_reads(&files(&storage, "seg-")[0], position..position + 512).unwrap();
         assert!(reopen(&storage).is_err());

@@ -167,7 +167,7 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
     # A body of null counts as none.
     for operation in (one for item in strict["paths"].values() for one in item.values() if "requestBody" in one):
         body = operation["requestBody"]
-        if not body["required"] and (content := body["content"].get("application/json")):
+        if not body.get("required") and (content := body["content"].get("application/json")):
             strict["components"]["schemas"][content["schema"]["$ref"].split("/")[-1]]["type"] = ["object", "null"]
     # These phases end by themselves. With a time limit, a slow machine would skip their last routes.
     run(strict, "examples,coverage", fixed, "--exclude-method", "DELETE")

@@ -16,6 +16,7 @@ const OWN: &[&str] = &[
     "http",
     "first_token",
     "read_threads",
+    "log.mmap",
     "tls",
     "alerts.ca",
     "alerts.name",

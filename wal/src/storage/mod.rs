@@ -149,6 +149,12 @@ pub fn is_full(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// Returns whether the process or the system is at its limit on open files. That says nothing about the disk.
+pub fn is_out_of_descriptors(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
 /// Returns whether all bytes are zero. It compares whole blocks for speed, because recovery calls it for every
 /// unwritten block.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {

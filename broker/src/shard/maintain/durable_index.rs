@@ -4,7 +4,7 @@
 //! broker makes none.
 
 use millpond_wal::JobError;
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::{Storage, is_out_of_descriptors};
 
 use super::WorkItem;
 use crate::host::clock::Clock;
@@ -62,6 +62,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         result: Result<(), JobError>,
     ) -> Result<(), Fatal> {
         self.maintenance.index_write = IndexWrite::Unneeded;
+        // The file may lag behind the log. The write after the next commit covers these entries too.
+        if result.as_ref().is_err_and(|error| is_out_of_descriptors(&error.source)) {
+            return Ok(());
+        }
         self.maintenance.unless_full(result, "the durable index could not be written").map(drop)
     }
 }

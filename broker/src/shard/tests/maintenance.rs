@@ -41,6 +41,13 @@ fn the_durable_index_is_written_a_second_after_a_commit_and_never_while_idle() {
     assert_eq!(writes_at, [4, 9]);
 }
 
+#[test]
+fn a_lack_of_descriptors_for_the_durable_index_does_not_stop_the_broker() {
+    let source = rustix::io::Errno::MFILE.into();
+    let error = millpond_wal::JobError { what: "write", file: "durable".to_owned(), source };
+    Rig::new().shard.work_done(WorkResult::DurableIndex(Err(error))).unwrap();
+}
+
 /// A nack takes little space in the log but is slow to replay.
 #[test]
 fn a_snapshot_follows_many_nacks_although_they_are_few_bytes() {

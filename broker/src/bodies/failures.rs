@@ -56,7 +56,12 @@ impl ReadFailures {
         let known = all.iter().find_map(|Failure { place, cause }| match place {
             Place::Bodies { topic: of, offsets } if *of == topic && offsets.contains(&offset) => {
                 let cause = cause.clone();
-                Some(BodyError::Unreadable { topic, offsets: offsets.clone(), cause })
+                Some(BodyError::Unreadable {
+                    topic,
+                    offsets: offsets.clone(),
+                    cause,
+                    is_disk_fault: true,
+                })
             }
             _ => None,
         });
@@ -129,6 +134,27 @@ impl Place {
                 matches!(read, Err(BodyError::Unreadable { .. }))
             }
             Self::Record(id) => matches!(reader.record(*id), Err(ReadError::Io { .. })),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+    use crate::bodies::block::tests::{TOPIC, log};
+
+    #[tokio::test]
+    async fn a_lack_of_descriptors_is_no_failure_of_the_disk() {
+        let log = log(std::iter::once((TOPIC, 1)));
+        let bodies = Bodies::new(log.reader(), 0, 1);
+        for (errno, is_remembered) in [(Errno::MFILE, false), (Errno::IO, true)] {
+            let error = ReadError::Io { file: "seg".to_owned(), source: errno.into() };
+            let error = BodyError::of(&error, TOPIC, Offset(0)..Offset(1));
+            let read = bodies.blocking(move || Err::<(), _>(error)).await;
+            assert!(matches!(read, Err(BodyError::Unreadable { .. })));
+            assert_eq!(bodies.failures.describe().is_some(), is_remembered);
         }
     }
 }

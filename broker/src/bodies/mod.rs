@@ -29,7 +29,7 @@ use bytes::Bytes;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 use millpond_queue::{PUBLISH_FIXED_BYTES, RecordId};
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::{Storage, is_out_of_descriptors};
 use millpond_wal::{BodyPosition, LogReader, ReadError, RecordBytes, Row};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -120,7 +120,13 @@ pub enum BodyError {
     Damaged { first: Offset, next: Offset },
     /// The disk returns an error for these messages. Unlike corruption, that may pass.
     #[error("the disk returns a read error for offsets {} to before {}: {cause}", .offsets.start, .offsets.end)]
-    Unreadable { topic: TopicId, offsets: Range<Offset>, cause: String },
+    Unreadable {
+        topic: TopicId,
+        offsets: Range<Offset>,
+        cause: String,
+        /// False if there was no descriptor to open their file with.
+        is_disk_fault: bool,
+    },
     /// The record that holds the message is larger than the caller's limit.
     #[error("reading the message needs {bytes} bytes of memory")]
     TooLarge { bytes: u64 },
@@ -136,7 +142,10 @@ impl BodyError {
     fn of(error: &ReadError, topic: TopicId, offsets: Range<Offset>) -> Self {
         match error {
             ReadError::Damaged(_) => Self::Damaged { first: offsets.start, next: offsets.end },
-            ReadError::Io { .. } => Self::Unreadable { topic, offsets, cause: error.to_string() },
+            ReadError::Io { source, .. } => {
+                let is_disk_fault = !is_out_of_descriptors(source);
+                Self::Unreadable { topic, offsets, cause: error.to_string(), is_disk_fault }
+            }
             &ReadError::TooLarge { bytes } => Self::TooLarge { bytes: bytes as u64 },
             // The record was removed or compacted away after its row was found. Surviving records keep their IDs, so the
             // message is gone.
@@ -293,7 +302,8 @@ impl<S: Storage> Bodies<S> {
         let read = move || {
             reader.record(at).map_err(|error| {
                 let cause = error.to_string();
-                if matches!(error, ReadError::Io { .. }) {
+                if matches!(&error, ReadError::Io { source, .. } if !is_out_of_descriptors(source))
+                {
                     failures.note(Place::Record(at), &cause);
                 }
                 BodyError::Io(cause)
@@ -333,7 +343,7 @@ impl<S: Storage> Bodies<S> {
             work()
         });
         let result = task.await.map_err(stopped)?;
-        if let Err(BodyError::Unreadable { topic, offsets, cause }) = &result {
+        if let Err(BodyError::Unreadable { topic, offsets, cause, is_disk_fault: true }) = &result {
             self.failures.note(Place::Bodies { topic: *topic, offsets: offsets.clone() }, cause);
         }
         result

@@ -61,7 +61,7 @@ def test_a_slot_of_a_rust_worker_gets_a_job_with_every_second_sync(start_preload
         [result] = bench.result()["results"]
         # The worker has a backlog between the warm-up and the last round.
         busy = [(syncs, jobs) for syncs, jobs in samples if result["warm_up_messages"] < jobs < result["messages"]]
-        if not busy or busy[-1][0] < busy[0][0] + 10:
+        if not busy or busy[-1][0] < busy[0][0] + 10 or busy[-1][1] == busy[0][1]:
             return math.inf
         print(ratio := ordinary_slots * (busy[-1][0] - busy[0][0]) / (busy[-1][1] - busy[0][1]))
         return ratio

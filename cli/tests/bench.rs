@@ -25,6 +25,9 @@ fn the_bench_measures_each_workload_within_its_limit_and_removes_its_topics() {
         );
     }
     assert_eq!(results[2]["messages"], 60);
+    assert_eq!(results[2]["cut_short_by"], json!(null));
+    let version = env!("CARGO_PKG_VERSION");
+    assert_eq!(report["broker"], json!({"version": version, "build": null, "members": null}));
     let queueing: Vec<_> = results.iter().map(|one| &one["mostly_queueing"]).collect();
     assert_eq!(queueing, [true, true, false]);
     assert_eq!(broker.json("topic list"), json!([]));
@@ -40,7 +43,8 @@ fn the_bench_measures_each_workload_within_its_limit_and_removes_its_topics() {
 #[test]
 fn a_small_bench_counts_only_what_it_sends_in_the_measured_time() {
     let broker = Broker::fresh();
-    let report = broker.json("bench --duration 5m --size 1000 --max-bytes 100KB --rate 10000");
+    let report =
+        broker.json("bench --repeat 1 --duration 5m --size 1000 --max-bytes 100KB --rate 10000");
     let figure = |nth: usize, name: &str| report["results"][nth][name].as_f64().unwrap();
     // No message can have taken longer than the measurement that counts it.
     for nth in 0..3 {
@@ -76,6 +80,8 @@ fn the_bench_runs_every_job_of_its_tasks_and_removes_their_queue() {
     let jobs = count("messages") + count("warm_up_messages");
     assert!((50..=100).contains(&jobs), "{limited}");
     assert_eq!(limited["clients"], 2);
+    assert_eq!(limited["results"][0]["repeats"].as_array().unwrap().len(), 3);
+    assert_eq!(limited["results"][0]["cut_short_by"], "max_bytes");
 
     for (flag, value) in [("--size", "31"), ("--topic-prefix", "mine-")] {
         let refused = broker.ends_with(2, &format!("bench --only tasks {flag} {value}"));
@@ -106,7 +112,7 @@ fn a_bench_of_tasks_keeps_their_history_and_leaves_the_queue_of_another_alone() 
 #[test]
 fn the_bench_reads_and_commits_a_whole_stream() {
     let broker = Broker::fresh();
-    let flags = "bench --only streams --duration 5m --size 84 --max-bytes 250KB";
+    let flags = "bench --only streams --repeat 1 --duration 5m --size 84 --max-bytes 250KB";
     let results = &broker.json(flags)["results"];
     assert_eq!(results[1]["workload"], "stream");
     assert_eq!(results[1]["messages"], 2_500, "{results}");
@@ -119,7 +125,8 @@ fn the_bench_reads_and_commits_a_whole_stream() {
 #[test]
 fn the_bench_fails_each_message_once_and_acks_its_retry() {
     let broker = Broker::fresh();
-    let report = broker.json("bench --only retries --duration 5m --size 84 --max-bytes 20KB");
+    let report =
+        broker.json("bench --only retries --repeat 1 --duration 5m --size 84 --max-bytes 20KB");
     let result = &report["results"][0];
     assert_eq!(result["workload"], "retries");
     assert_eq!(result["messages"], 200, "{result}");
@@ -139,6 +146,77 @@ fn a_full_topic_holds_the_bench_to_the_rate_of_its_consumer() {
     assert!(0.0 < rate && rate <= 100.0, "{result}");
     assert_eq!(result["mostly_queueing"], true);
     assert_eq!(broker.json("topic list"), json!([]));
+}
+
+#[test]
+fn the_bench_refuses_an_option_that_would_not_apply() {
+    let broker = Broker::fresh();
+    for (flags, option) in [
+        ("--only tasks --rate 10", "--rate"),
+        ("--only throughput --rate 10", "--rate"),
+        ("--only latency --in-flight 5", "--in-flight"),
+        ("--clients 64", "--clients"),
+        ("--only retries -j 32", "--concurrency"),
+    ] {
+        let refused = broker.ends_with(2, &format!("bench {flags}")).err;
+        assert!(refused.contains(option), "{refused}");
+    }
+    let flags = "--only throughput --duration 100ms --size 84 --max-bytes 2KB --in-flight 11";
+    let lowered = broker.good(&format!("bench {flags}")).err;
+    assert!(lowered.contains("--in-flight is lowered to 10"), "{lowered}");
+}
+
+#[test]
+fn repeats_share_the_byte_limit_and_the_report_names_the_broker() {
+    let broker = Broker::fresh();
+    let flags = "bench --only throughput --duration 5m --size 84 --max-bytes 30KB";
+    let report = broker.json(flags);
+    let consumed = &report["results"][1];
+    let repeats = consumed["repeats"].as_array().unwrap();
+    assert_eq!(repeats.iter().map(|one| &one["messages"]).collect::<Vec<_>>(), [100, 100, 100]);
+    assert_eq!(consumed["messages"], 300);
+    assert_eq!(report["results"][0]["cut_short_by"], "max_bytes");
+    assert_eq!(report["unused_settings"], json!(["rate", "clients", "concurrency"]));
+    assert_eq!(report["broker"]["members"][0]["version"], env!("CARGO_PKG_VERSION"));
+    assert!(report["broker"]["build"].as_str().unwrap().ends_with("optimized"), "{report}");
+
+    let run = broker.good(flags);
+    assert!(run.out.contains("RANGE") && run.out.contains("optimized), alone."), "{}", run.out);
+    assert!(run.err.contains("publish was cut short by --max-bytes"), "{}", run.err);
+    assert_eq!(broker.json("topic list"), json!([]));
+}
+
+#[test]
+fn the_bench_compares_itself_with_an_earlier_report() {
+    let broker = Broker::fresh();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let flags = "bench --only latency --duration 100ms --repeat 2";
+    let comparing = format!("{flags} --rate 100 --compare {}", file.path().display());
+    assert!(broker.ends_with(2, &comparing).err.contains("--output json"));
+
+    let mut earlier = broker.json(&format!("{flags} --rate 200"));
+    for repeat in earlier["results"][0]["repeats"].as_array_mut().unwrap() {
+        repeat["messages_per_second"] = json!(1e9);
+        repeat["latency"]["p50_us"] = json!(1e9);
+    }
+    std::fs::write(file.path(), earlier.to_string()).unwrap();
+    let comparison = &broker.json(&comparing)["comparison"];
+    assert_eq!(comparison["differences"], json!([{"name": "rate", "earlier": 200, "now": 100}]));
+    assert_eq!(comparison["changes"][0]["verdict"], "worse", "{comparison}");
+    assert_eq!(comparison["changes"][1]["verdict"], "better", "{comparison}");
+
+    let of_0_6 = json!({
+        "optimized": true, "size": 1024, "in_flight": 1024, "rate": 1000, "clients": 1, "concurrency": 32,
+        "results": [{
+            "workload": "latency", "messages": 5000, "warm_up_messages": 500, "seconds": 5.0,
+            "messages_per_second": 1000.0, "mb_per_second": 1.024, "mostly_queueing": false, "latency": null,
+        }],
+    });
+    std::fs::write(file.path(), of_0_6.to_string()).unwrap();
+    let text = broker.good(&comparing).out;
+    assert!(text.contains("no range") && text.contains("rate was 1000, and is now 100"), "{text}");
+    let other = format!("bench --only retries --compare {}", file.path().display());
+    assert!(broker.ends_with(2, &other).err.contains("no result for retries"));
 }
 
 #[test]

@@ -95,7 +95,7 @@ def main() -> int:
 def on_millpond(options: argparse.Namespace, load: Result, directory: Path) -> Round:
     with broker(options.millpond, directory, is_secure=True) as server:
         command = [str(options.millpond), "bench", "--only", "tasks", "--duration", f"{options.seconds}s"]
-        command += ["--clients", str(CLIENTS[load.clients]), "--concurrency", str(load.slots)]
+        command += ["--repeat", "1", "--clients", str(CLIENTS[load.clients]), "--concurrency", str(load.slots)]
         command += ["--server", server.quic_url, "--data", str(server.data)]
         syncs = partial(server.metric, "millpond_sync_seconds_count")
         return measure(server.process, [*command, "--output", "json"], {"MILLPOND_TOKEN": server.token}, syncs)

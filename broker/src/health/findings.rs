@@ -31,6 +31,8 @@ pub(crate) const PROBE_WAIT: Duration = Duration::from_secs(4);
 pub(super) struct Observed {
     /// The size of the buffers that the kernel has granted to the UDP socket for clients.
     pub socket_buffer_bytes: Option<usize>,
+    /// The description of the program's build, if it has given one.
+    build: Option<String>,
     /// The findings that need the shard's state.
     shard: Vec<Finding>,
     history_limits: HistoryLimits,
@@ -49,6 +51,10 @@ impl Health {
     /// Sets the settings that all members should share. Only the first call has an effect.
     pub(crate) fn set_settings(&self, settings: Settings) {
         let _ = self.inner.settings.set(settings);
+    }
+
+    pub(crate) fn set_build(&self, build: Option<String>) {
+        self.inner.observed.lock().build = build;
     }
 
     /// Examines the certificate for clients, after it has been loaded.
@@ -155,6 +161,7 @@ impl Health {
         let mut figures = figures(Some(&own));
         figures.address = member.as_ref().map(|member| member.address.clone());
         env!("CARGO_PKG_VERSION").clone_into(&mut figures.version);
+        figures.build.clone_from(&self.inner.observed.lock().build);
         let mut report = HealthReport::default();
         report.findings = self.findings();
         report.brokers.push(figures);

@@ -48,6 +48,8 @@ pub struct BrokerBuilder {
     pub(crate) manual_time: Option<millpond_protocol::Timestamp>,
     #[serde(skip)]
     pub(super) table_bytes: Option<u64>,
+    #[serde(skip)]
+    pub(super) build: Option<String>,
 }
 
 /// A secret, which `Debug` must not show.
@@ -63,7 +65,13 @@ impl std::fmt::Debug for JoinToken {
 impl Broker {
     /// Returns a builder with `config`.
     pub fn builder(config: Config) -> BrokerBuilder {
-        BrokerBuilder { config, join_token: None, manual_time: None, table_bytes: None }
+        BrokerBuilder {
+            config,
+            join_token: None,
+            manual_time: None,
+            table_bytes: None,
+            build: None,
+        }
     }
 }
 
@@ -158,6 +166,13 @@ impl BrokerBuilder {
     #[doc(hidden)]
     pub fn table_bytes(mut self, bytes: u64) -> Self {
         self.table_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets how the health report describes the build of the program that runs this broker.
+    #[doc(hidden)]
+    pub fn describe_build(mut self, build: String) -> Self {
+        self.build = Some(build);
         self
     }
 

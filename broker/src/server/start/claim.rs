@@ -64,6 +64,7 @@ pub(super) async fn claim(
     let has_manual_clock = builder.manual_time.is_some();
     let table_bytes = builder.table_bytes.unwrap_or(builder.config().memory.table_bytes());
     let settings = shared_settings(builder.config());
+    let build = builder.build.clone();
     let mut config = builder.into_effective();
 
     let started_at = Instant::now();
@@ -76,6 +77,7 @@ pub(super) async fn claim(
     // HTTP starts before recovery, so that health checks are served while the log is replayed.
     let health = Health::open(&config, started_at)?;
     health.set_settings(settings);
+    health.set_build(build);
     health.socket_bound(&quic.socket);
     let _ = health.symptoms().late_after_ms.set(config.problems.late_after_ms);
     let http = start_http(&config, &health, tasks).await?;

@@ -1,12 +1,15 @@
 //! `millpond bench`: measures a running broker or cluster, on a topic that exists only for the measurement.
 
 mod backpressure;
+mod compare;
+mod report;
 mod retries;
 mod streams;
 mod tasks;
 mod workloads;
 
 use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
@@ -15,21 +18,22 @@ use millpond_client::{
     Client, Error, ErrorCode, StartAt, SubscriptionConfig, SubscriptionMode, TopicConfig,
     TopicRules,
 };
-use millpond_drill::bench::format::grouped;
 use millpond_drill::bench::pacing::TIMESTAMP_BYTES;
 use millpond_drill::bench::publish::message;
 use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
 use millpond_protocol::name::check_topic;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use self::workloads::{Bench, Measurement, SUBSCRIPTION};
+use self::compare::Comparison;
+use self::report::{Report, Summary, Target};
+use self::workloads::{Bench, ByteLimit, Measurement, SUBSCRIPTION, Workload};
 use crate::admin::topic_file::live::unless_deleted;
 use crate::connect;
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
-use crate::output::{self, Column, Format};
+use crate::output::{self, Format};
 use crate::process::build;
 use crate::process::signal::Signals;
 use crate::values::{duration, size, text};
@@ -41,28 +45,34 @@ use crate::values::{duration, size, text};
 /// them, also after Ctrl-C. A second Ctrl-C exits at once and leaves them behind. Other clients are slowed down meanwhile.
 #[derive(Debug, Args)]
 pub struct BenchArgs {
-    /// How long each measurement lasts at most, from 100ms to 10m. A load then waits for its last messages.
+    /// How long each workload is measured at most, from 100ms to 10m. A load then waits for its last messages.
     #[arg(short, long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     duration: Duration,
+    /// Run each load this often, from 1 to 20, and show the range. The repeats share --duration and --max-bytes [default: 3, or fewer so that each has a second].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
+    repeat: Option<u32>,
+    /// Compare the results with this file, which an earlier run has written with `--output json`.
+    #[arg(long, value_name = "FILE")]
+    compare: Option<PathBuf>,
     /// The payload size, from 8 bytes to 16MiB [default: 1KiB, or 200 bytes for tasks].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     size: Option<usize>,
     /// The number of publishes in flight at full speed. It is lowered to fit 32MiB, and to 8192 for backpressure [default: 1024, or 64 for tasks].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     in_flight: Option<u32>,
-    /// The most clients over which the senders of tasks are spread, from 1 to 256. Each has its own connection.
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=256))]
-    clients: u32,
-    /// The number of jobs that the worker of tasks runs at once, from 1 to 1024.
-    #[arg(short = 'j', long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1_024))]
-    concurrency: u32,
+    /// The most clients over which the senders of tasks are spread, from 1 to 256. Each has its own connection [default: 64].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
+    clients: Option<u32>,
+    /// The number of jobs that the worker of tasks runs at once, from 1 to 1024 [default: 32].
+    #[arg(short = 'j', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_024))]
+    concurrency: Option<u32>,
     /// The messages per second of the parts latency and backpressure [default: 1000, or fewer to stay under 8MiB a second].
     #[arg(short, long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<u32>,
-    /// End a measurement early after publishing this much, or a tenth of the broker's free disk space.
+    /// End a workload early after publishing this much, or a tenth of the broker's free disk space.
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = size::parse)]
     max_bytes: u64,
-    /// Run only this part [default: throughput, then latency].
+    /// Run only this part. Options that it does not use are refused [default: throughput, then latency].
     #[arg(long, value_name = "PART", value_enum)]
     only: Option<Part>,
     /// The start of the topics' names. The token needs the scope `admin:PREFIX*`.
@@ -86,38 +96,81 @@ enum Part {
     Backpressure,
 }
 
+/// An option that only some parts use.
+struct Setting {
+    /// Its name in the report.
+    name: &'static str,
+    is_given: bool,
+    parts: &'static [Part],
+}
+
+/// The output of `--output json`.
+#[derive(Serialize)]
+struct Output<'a> {
+    #[serde(flatten)]
+    report: &'a Report,
+    comparison: Option<Comparison>,
+}
+
 pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
     connect::require_quic(global, "bench")?;
+    let parts = match args.only {
+        Some(part) => vec![part],
+        None => vec![Part::Throughput, Part::Latency],
+    };
+    let unused_settings = unused_settings(args, &parts)?;
+    let workloads: Vec<_> = parts.iter().flat_map(|part| part.workloads()).copied().collect();
+    let earlier = args.compare.as_ref().map(|path| compare::read(path, &workloads)).transpose()?;
     let mut signals = Signals::listen()?;
-    let bench = tokio::select! {
-        bench = Box::pin(prepare(args, global)) => bench?,
+    let preparing = async {
+        let (bench, version) = prepare(args, global).await?;
+        let (target, storage) = Target::inspect(&bench.publisher, version).await;
+        Ok::<_, Failure>((bench, target, storage))
+    };
+    let (mut bench, target, storage) = tokio::select! {
+        prepared = Box::pin(preparing) => prepared?,
         stop = signals.requested() => return Err(Failure::Stopped(stop)),
     };
     if !build::IS_OPTIMIZED {
         output::warn(global.output, build::UNOPTIMIZED_WARNING);
     }
-    let storage = Storage::of(&bench.publisher).await;
-    let mut results = Vec::new();
+    let mut measurements = Vec::new();
     let measuring = async {
-        let parts = match args.only {
-            Some(part) => vec![part],
-            None => vec![Part::Throughput, Part::Latency],
-        };
-        for part in parts {
-            let random = RandomState::new().hash_one(()) as u32;
-            let topic = match part {
-                Part::Tasks => tasks::QUEUE.to_owned(),
-                _ => format!("{}{random:08x}", args.topic_prefix),
-            };
-            results.extend(on_topic(&bench, part, &topic, &mut signals).await?);
+        for &part in &parts {
+            for _ in 0..bench.repeats {
+                let random = RandomState::new().hash_one(()) as u32;
+                let mut topic = format!("{}{random:08x}", args.topic_prefix);
+                if part == Part::Tasks {
+                    tasks::QUEUE.clone_into(&mut topic);
+                    tokio::select! {
+                        connected = connect_senders(&mut bench, global) => connected?,
+                        stop = signals.requested() => return Err(Failure::Stopped(stop)),
+                    }
+                }
+                measurements.extend(on_topic(&bench, part, &topic, &mut signals).await?);
+            }
         }
         Ok::<_, Failure>(())
     };
     let measured = Box::pin(measuring).await;
-    // The results of a finished part are worth printing even if the next one has failed.
-    let printed = match results.is_empty() {
+    let report = Report {
+        version: Some(env!("MILLPOND_VERSION").to_owned()),
+        optimized: build::IS_OPTIMIZED,
+        storage: Some(storage),
+        broker: Some(target),
+        duration_ms: Some(args.duration.as_millis() as u64),
+        size: bench.size,
+        in_flight: bench.in_flight,
+        rate: bench.rate,
+        clients: bench.clients,
+        concurrency: bench.concurrency,
+        unused_settings,
+        results: Summary::of_each(&bench, &measurements),
+    };
+    // The results of a finished repeat are worth printing even if the next one has failed.
+    let printed = match measurements.is_empty() {
         true => Ok(()),
-        false => report(&bench, &results, storage),
+        false => print(&report, earlier.as_ref(), global.output),
     };
     let clients = bench.senders.into_iter().chain([bench.publisher, bench.consumer]);
     // Each part has checked its own messages, unless it has failed or was stopped.
@@ -125,46 +178,118 @@ pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
     measured.and(printed)
 }
 
-async fn prepare(args: &BenchArgs, global: &GlobalArgs) -> Result<Bench, Failure> {
+impl Part {
+    fn workloads(self) -> &'static [Workload] {
+        match self {
+            Self::Throughput => &[Workload::Publish, Workload::Consume],
+            Self::Latency => &[Workload::Latency],
+            Self::Tasks => &[Workload::Tasks],
+            Self::Streams => &[Workload::Publish, Workload::Stream],
+            Self::Retries => &[Workload::Retries],
+            Self::Backpressure => &[Workload::Backpressure],
+        }
+    }
+}
+
+/// Returns the names of the settings that none of the parts uses. Fails if one of them was given.
+fn unused_settings(args: &BenchArgs, parts: &[Part]) -> Result<Vec<String>, Failure> {
+    use Part::{Backpressure, Latency, Retries, Streams, Tasks, Throughput};
+    let settings = [
+        Setting {
+            name: "in_flight",
+            is_given: args.in_flight.is_some(),
+            parts: &[Throughput, Tasks, Streams, Retries, Backpressure],
+        },
+        Setting { name: "rate", is_given: args.rate.is_some(), parts: &[Latency, Backpressure] },
+        Setting { name: "clients", is_given: args.clients.is_some(), parts: &[Tasks] },
+        Setting { name: "concurrency", is_given: args.concurrency.is_some(), parts: &[Tasks] },
+    ];
+    let mut unused = Vec::new();
+    for setting in settings {
+        if parts.iter().any(|part| setting.parts.contains(part)) {
+            continue;
+        }
+        if setting.is_given {
+            let values = setting.parts.iter().filter_map(Part::to_possible_value);
+            let names: Vec<_> = values.map(|value| value.get_name().to_owned()).collect();
+            return Err(Failure::Conflict(format!(
+                "--{} would have no effect in this run; leave it out, or use --only with {}",
+                setting.name.replace('_', "-"),
+                names.join(" or ")
+            )));
+        }
+        unused.push(setting.name.to_owned());
+    }
+    Ok(unused)
+}
+
+/// Connects, and fits the settings to the limits. Also returns the broker's version.
+async fn prepare(args: &BenchArgs, global: &GlobalArgs) -> Result<(Bench, String), Failure> {
     let (size, in_flight, clients) = match args.only {
         Some(Part::Tasks) => {
             check_for_tasks(args)?;
-            (TASK_SIZE_DEFAULT, TASK_IN_FLIGHT_DEFAULT, args.clients)
+            let clients = args.clients.unwrap_or(TASK_CLIENTS_DEFAULT);
+            (TASK_SIZE_DEFAULT, TASK_IN_FLIGHT_DEFAULT, clients)
         }
-        _ => (SIZE_DEFAULT, IN_FLIGHT_DEFAULT, 0),
+        _ => (SIZE_DEFAULT, IN_FLIGHT_DEFAULT, 1),
     };
     let size = args.size.unwrap_or(size);
     let publisher = connect::connect(global).await?;
-    let bytes_max = args.max_bytes.min(publisher.status().await?.disk_free / 10);
-    let messages_max = bytes_max / message(size).encoded_bytes() as u64;
+    let status = publisher.status().await?;
+    let (bytes_max, byte_limit) = match status.disk_free / 10 {
+        share if share < args.max_bytes => (share, ByteLimit::DiskFree),
+        _ => (args.max_bytes, ByteLimit::MaxBytes),
+    };
+    let messages_total = bytes_max / message(size).encoded_bytes() as u64;
+    let affordable = args.duration.as_secs().min(messages_total / MESSAGES_MIN);
+    let repeats = args.repeat.unwrap_or(affordable.clamp(1, REPEATS_DEFAULT) as u32);
+    let messages_max = messages_total / u64::from(repeats);
     if messages_max < MESSAGES_MIN {
         return Err(Failure::Conflict(format!(
-            "{} has no room for {MESSAGES_MIN} messages of {}; raise --max-bytes, lower --size, or free disk space",
+            "{} has no room for {} messages of {}; raise --max-bytes, lower --size, or free disk space",
             size::format(bytes_max),
+            MESSAGES_MIN * u64::from(repeats),
             size::format(size as u64)
         )));
     }
-    let fitting = (IN_FLIGHT_BYTES_MAX / size).min(messages_max as usize / 2);
-    let mut in_flight = (args.in_flight.unwrap_or(in_flight) as usize).min(fitting);
-    if matches!(args.only, Some(Part::Backpressure)) {
-        in_flight = in_flight.min(BACKPRESSURE_IN_FLIGHT_MAX);
+    let mut fitting = (IN_FLIGHT_BYTES_MAX / size).min(messages_max as usize / 2);
+    if args.only == Some(Part::Backpressure) {
+        fitting = fitting.min(BACKPRESSURE_IN_FLIGHT_MAX);
     }
-    let mut senders = Vec::new();
-    for _ in 0..in_flight.min(clients as usize) {
-        senders.push(connect::connect(global).await?);
+    if args.in_flight.is_some_and(|given| given as usize > fitting) {
+        let warning = format!(
+            "--in-flight is lowered to {fitting}: the messages in flight must fit 32MiB and half of a repeat's share \
+            of {}, and backpressure allows {BACKPRESSURE_IN_FLIGHT_MAX}",
+            size::format(bytes_max)
+        );
+        output::warn(global.output, warning);
     }
-    Ok(Bench {
+    let in_flight = (args.in_flight.unwrap_or(in_flight) as usize).min(fitting);
+    let bench = Bench {
         publisher,
         consumer: connect::connect(global).await?,
-        duration: args.duration,
-        senders,
-        concurrency: args.concurrency as usize,
+        duration: args.duration / repeats,
+        repeats,
+        clients: in_flight.min(clients as usize),
+        senders: Vec::new(),
+        concurrency: args.concurrency.unwrap_or(TASK_CONCURRENCY_DEFAULT) as usize,
         size,
         in_flight,
         rate: args.rate.unwrap_or((PACED_BYTES_PER_S / size).clamp(1, RATE_DEFAULT) as u32),
         messages_max,
+        byte_limit,
         format: global.output,
-    })
+    };
+    Ok((bench, status.broker_version))
+}
+
+/// Gives a repeat of tasks its own senders, because the producers of earlier ones belong to a queue that was deleted.
+async fn connect_senders(bench: &mut Bench, global: &GlobalArgs) -> Result<(), Failure> {
+    join_all(std::mem::take(&mut bench.senders).into_iter().map(Client::close)).await;
+    for _ in 0..bench.clients {
+        bench.senders.push(Box::pin(connect::connect(global)).await?);
+    }
+    Ok(())
 }
 
 fn check_for_tasks(args: &BenchArgs) -> Result<(), Failure> {
@@ -282,97 +407,16 @@ fn deletion_command(topic: &str) -> String {
     format!("millpond topic delete --force -- {}", text::shell_word(topic))
 }
 
-/// Where the broker keeps its data, which decides what an ack proves.
-#[derive(Copy, Clone, Debug, serde::Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Storage {
-    Disk,
-    Memory,
-    /// The token may not check the broker's health.
-    Unknown,
-}
-
-impl Storage {
-    async fn of(client: &Client) -> Self {
-        match client.check_health().await {
-            Ok(report) if report.findings.iter().any(|one| one.code == "data_in_memory") => {
-                Self::Memory
-            }
-            Ok(_) => Self::Disk,
-            Err(_) => Self::Unknown,
-        }
+fn print(report: &Report, earlier: Option<&Report>, format: Format) -> Result<(), Failure> {
+    for warning in report.results.iter().filter_map(Summary::cut_short_warning) {
+        output::warn(format, warning);
     }
-
-    const fn remark(self) -> &'static str {
-        match self {
-            Self::Disk => " Every ack follows a disk sync.",
-            Self::Memory => " The broker's data is in memory, so no ack has waited for a disk.",
-            Self::Unknown => "",
-        }
+    let comparison = earlier.map(|earlier| Comparison::new(earlier, report));
+    if format == Format::Json {
+        return output::json(&Output { report, comparison });
     }
-}
-
-fn report(bench: &Bench, results: &[Measurement], storage: Storage) -> Result<(), Failure> {
-    let mb_per_second = |one: &Measurement| one.per_second() * bench.size as f64 / 1e6;
-    if bench.format == Format::Json {
-        let result = |one: &Measurement| {
-            json!({
-                "workload": one.workload.name(),
-                "messages": one.messages,
-                "warm_up_messages": one.warm_up_messages,
-                "seconds": one.elapsed.as_secs_f64(),
-                "messages_per_second": one.per_second(),
-                "mb_per_second": mb_per_second(one),
-                "latency": one.latency,
-                "mostly_queueing": bench.is_mostly_queueing(one.workload),
-            })
-        };
-        return output::json(&json!({
-            "optimized": build::IS_OPTIMIZED,
-            "storage": storage,
-            "size": bench.size,
-            "in_flight": bench.in_flight,
-            "rate": bench.rate,
-            "clients": bench.senders.len().max(1),
-            "concurrency": bench.concurrency,
-            "results": results.iter().map(result).collect::<Value>(),
-        }));
-    }
-    let figures =
-        ["MESSAGES", "MSG/S", "MB/S", "P50", "P90", "P99", "P99.9", "MAX"].map(Column::Right);
-    let columns: Vec<_> = [Column::Left("WORKLOAD")].into_iter().chain(figures).collect();
-    let row = |one: &Measurement| {
-        let mut row = vec![
-            one.workload.name().to_owned(),
-            grouped(one.messages),
-            grouped(one.per_second().round()),
-            format!("{:.1}", mb_per_second(one)),
-        ];
-        let latencies =
-            one.latency.map(|at| [at.p50_us, at.p90_us, at.p99_us, at.p999_us, at.max_us]);
-        row.extend(
-            latencies.map_or_else(Default::default, |all| all.map(|us| format!("{:.2}", us / 1e3))),
-        );
-        row
-    };
-    output::table(&columns, results.iter().map(row), "no results")?;
-    output::line(format!(
-        "\nPayloads of {}, latencies in milliseconds.{}",
-        size::format(bench.size as u64),
-        storage.remark()
-    ))?;
-    let queueing: Vec<_> = results
-        .iter()
-        .filter(|one| bench.is_mostly_queueing(one.workload))
-        .map(|one| one.workload.name())
-        .collect();
-    if !queueing.is_empty() {
-        output::line(format!(
-            "The latencies of {} are mostly queueing. The part `latency` shows the delay under a light load.",
-            queueing.join(" and ")
-        ))?;
-    }
-    Ok(())
+    report.print()?;
+    comparison.as_ref().map_or(Ok(()), Comparison::print)
 }
 
 fn parse_rate(text: &str) -> Result<u32, String> {
@@ -405,9 +449,12 @@ fn parse_prefix(text: &str) -> Result<String, String> {
 
 const SIZE_DEFAULT: usize = 1 << 10;
 const IN_FLIGHT_DEFAULT: u32 = 1_024;
-/// With the next one, the workload "one job per request" of the published figures.
+/// With the next three, the workload "one job per request" of the published figures.
 const TASK_SIZE_DEFAULT: usize = 200;
 const TASK_IN_FLIGHT_DEFAULT: u32 = 64;
+const TASK_CLIENTS_DEFAULT: u32 = 64;
+const TASK_CONCURRENCY_DEFAULT: u32 = 32;
+const REPEATS_DEFAULT: u64 = 3;
 /// Leaves room for the random part, and for the name of the dead-letter topic.
 const PREFIX_BYTES_MAX: usize = 150;
 /// The size of a producer's buffer. A larger window would measure the wait for it.

@@ -7,7 +7,7 @@ use millpond_client::{Client, Error};
 use millpond_drill::bench::Completed;
 use millpond_drill::bench::consume::AckingConsumer;
 use millpond_drill::bench::format::grouped;
-use millpond_drill::bench::latency::Percentiles;
+use millpond_drill::bench::latency::Latencies;
 use millpond_drill::bench::pacing::{Pace, timestamp};
 use millpond_drill::bench::publish::{Pipeline, message};
 use tokio::task::spawn_blocking;
@@ -32,14 +32,28 @@ pub struct Bench {
     pub senders: Vec<Client>,
     /// The slots of the worker of tasks.
     pub concurrency: usize,
+    /// The number of clients that publish.
+    pub clients: usize,
+    pub repeats: u32,
+    /// The measured time of one repeat.
     pub duration: Duration,
     pub size: usize,
     /// At most half of `messages_max`.
     pub in_flight: usize,
     pub rate: u32,
-    /// The maximum number of messages published to one topic.
+    /// The maximum number of messages published to one topic, and so in one repeat.
     pub messages_max: u64,
+    /// The limit from which `messages_max` follows.
+    pub byte_limit: ByteLimit,
     pub format: Format,
+}
+
+/// A limit on the bytes that a workload publishes.
+#[derive(Copy, Clone, Debug, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ByteLimit {
+    MaxBytes,
+    DiskFree,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -59,7 +73,7 @@ pub struct Measurement {
     /// The messages before the measured time.
     pub warm_up_messages: u64,
     pub elapsed: Duration,
-    pub latency: Option<Percentiles>,
+    pub latencies: Latencies,
 }
 
 /// A running measurement and its progress bar.
@@ -242,7 +256,7 @@ impl Meter {
             messages: self.completed.operations,
             warm_up_messages: self.warm_up_messages,
             elapsed: self.began.elapsed(),
-            latency: self.completed.latencies.percentiles(),
+            latencies: self.completed.latencies,
         }
     }
 }

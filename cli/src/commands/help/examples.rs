@@ -420,6 +420,8 @@ pub const ALL: &[(&str, &[&str])] = &[
         "millpond bench --only tasks",
         "# Every message fails once",
         "millpond bench --only retries",
+        "# Compare with an earlier run, which was saved with --output json",
+        "millpond bench --compare before.json",
     ]),
     ("chaos", &[
         "millpond chaos",

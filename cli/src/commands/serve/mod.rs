@@ -292,7 +292,7 @@ pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
         tracing::warn!("{warning}");
     }
     let (loaded, warnings) = load_with_warnings(args.config.as_deref(), global)?;
-    let builder = args.builder(loaded)?;
+    let builder = args.builder(loaded)?.describe_build(build::description());
     if args.check_config {
         return inspect::check(&builder, warnings, global.output);
     }

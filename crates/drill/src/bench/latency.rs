@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 pub struct Latencies(Histogram<u64>);
 
 /// A summary of a latency histogram, in microseconds.
-#[derive(Copy, Clone, Debug, serde::Serialize)]
+#[derive(Copy, Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Percentiles {
     pub count: u64,
     pub p50_us: f64,

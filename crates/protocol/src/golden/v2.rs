@@ -230,7 +230,7 @@ fn protocol_2_has_these_bytes() {
             Call::CheckHealth(arguments) => {
                 let figures = BrokerFigures {
                     address: Some("a".into()), version: "v".into(), sync_us: Some(11), round_trip_us: Some(12),
-                    clock_difference_ms: Some(13), certificate_expires_at: Some(Timestamp(14)),
+                    clock_difference_ms: Some(13), certificate_expires_at: Some(Timestamp(14)), build: None,
                 };
                 let findings = vec![Finding::new("c", Severity::Warning, "p", "r").about("a")];
                 exchange(&mut listing, name, arguments, &HealthReport { findings, brokers: vec![figures] })

@@ -69,6 +69,8 @@ tagged! {
         5 => clock_difference_ms: Option<u64>,
         /// When its certificate for clients expires.
         6 => certificate_expires_at: Option<Timestamp>,
+        /// How its program was built, such as `1a2b3c4d, optimized`. Only the responding broker reports it.
+        7 => build: Option<String>,
     }
 }
 

@@ -155,7 +155,9 @@ def test_unreadable_messages_are_reported_and_wait_while_the_others_are_delivere
     broker.start()
     send_around_a_bad_sector(broker)
     for queue in ("quic", "http"):
-        broker.cli("subscription", "create", "t", queue, "--from", "earliest", "--max-attempts", "1", "--max-deliveries", "1")
+        broker.cli(
+            "subscription", "create", "t", queue, "--from", "earliest", "--max-attempts", "1", "--max-deliveries", "1"
+        )
     broker.cli("subscription", "create", "t", "stream", "--from", "earliest", "--mode", "stream")
     broker.stop()
     broker.start()

@@ -5,6 +5,7 @@ MILLPOND_ACCIDENTS sets the number of random accidents, and MILLPOND_ACCIDENTS_S
 
 import json
 import os
+import pty
 import random
 import re
 import shlex
@@ -281,6 +282,33 @@ def test_the_runbook_for_a_lost_part_of_the_log(site):
     newest = site.back_up()
     wait_until(lambda: site.is_pruned(newest), 120)
     assert not site.finding("data_lost")
+
+
+def test_a_prune_accepts_no_loss_that_is_found_after_its_start(site):
+    site.start(to="")
+    site.declare()
+    for _ in range(2):
+        site.send(20)
+        site.back_up()
+    site.broker.stop()
+    keyboard, terminal = pty.openpty()
+    command = [site.broker.binary, "backup", "prune", "--from", site.url, "--keep", "1", "--accept-loss"]
+    prune = subprocess.Popen(command, stdin=terminal, stderr=terminal)
+    os.close(terminal)
+    try:
+        shown = b""
+        while b"[y/N]" not in shown:
+            shown += os.read(keyboard, BLOCK)
+        site.find(site.sent[0])[0].unlink()
+        site.start(to="")
+        site.back_up()
+        os.write(keyboard, b"y\n")
+        assert prune.wait(120) == 1
+    finally:
+        prune.kill()
+        os.close(keyboard)
+    assert site.numbers() == [1, 2, 3]
+    assert (site.backups / "hold").exists()
 
 
 def test_a_backup_with_a_loss_is_served_or_founded_on_only_if_that_is_accepted(site):

@@ -306,7 +306,9 @@ async fn verify(args: VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
 async fn prune(args: PruneArgs, format: Format) -> Result<(), Failure> {
     let repository = args.from.open()?;
     let (old, kept) = repository.plan_prune(args.keep).await?;
-    if !old.is_empty() && !args.accept_loss {
+    // The operator cannot have accepted a loss that is found while this command asks or prunes.
+    let accepts_loss = args.accept_loss && repository.check_not_held().await.is_err();
+    if !old.is_empty() && !accepts_loss {
         repository.check_not_held().await?;
     }
     let counts = format!("{} of the {} backups", old.len(), old.len() + kept.len());
@@ -326,7 +328,7 @@ async fn prune(args: PruneArgs, format: Format) -> Result<(), Failure> {
     }
     let meter = Meter::new(format, "pruning; backups read", |count| count.to_string());
     let progress = |done, total| meter.set(done, total);
-    let pruned = match args.accept_loss {
+    let pruned = match accepts_loss {
         true => Box::pin(repository.prune_accepting_loss(&kept, &progress)).await?,
         false => Box::pin(repository.prune(&kept, &progress)).await?,
     };

@@ -7,7 +7,7 @@ use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::SubscriptionRules;
 
 use super::*;
-use crate::Rules;
+use crate::{Rules, SESSION_GRACE_MS};
 
 impl Rig {
     pub(super) fn set_rules(
@@ -323,11 +323,11 @@ fn a_late_change_of_visibility_in_an_outage_does_not_lower_the_receive_count() {
     rig.act(subscription, failed, nack).unwrap();
     // The outage leaves the third receive uncounted, however often its timeout runs out.
     for _ in 0..3 {
-        rig.run_for(10);
+        rig.run_for(SESSION_GRACE_MS);
         rig.act(subscription, hidden, Settlement::Hide { ms: 10 }).unwrap();
         rig.restart_from_snapshot();
     }
-    rig.run_for(10);
+    rig.run_for(SESSION_GRACE_MS);
     rig.apply(&Record::SubscriptionResume { subscription });
     assert_eq!(rig.take(subscription, Visibility, 10)[0].receives, 3);
 }

@@ -7,7 +7,7 @@ use millpond_protocol::{Backoff, SubscriptionMode};
 
 use super::*;
 use crate::{
-    Excuse, LeaseKind, NamedRecord, PUSH_CONSUMER, Settlement as Action, retire_secret,
+    Excuse, LeaseKind, NamedRecord, PUSH_CONSUMER, Rules, Settlement as Action, retire_secret,
     rotate_secret,
 };
 
@@ -228,6 +228,34 @@ fn from_level_4_on_the_first_probe_is_the_newest_message_and_its_ack_closes_the_
         let others = rig.take_leases(sub, LeaseKind::Native, 9_000);
         assert!(!others.is_empty(), "the messages that it has passed follow");
     }
+}
+
+#[test]
+fn a_new_ordered_key_is_the_next_probe_however_many_keys_have_failed() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let start = StartPosition::Earliest;
+    let create = Record::SubscriptionCreate { topic, name: "s", config: plain(), start };
+    let rules = push().breaker_codes(PUSH_BREAKER_CODES).order_by_key(true);
+    let create = create.with_rules(Rules::Subscription(rules)).unwrap();
+    let Applied::SubscriptionCreated(sub) = rig.apply(&create) else {
+        panic!("the subscription was refused");
+    };
+    let keyed = |nth: u64| Message { key: nth.to_string().into(), ..Message::new("x") };
+    rig.publish_messages(topic, &Vec::from_iter((0..100).map(keyed)));
+    for excuse in [Excuse::Deferred; 9].into_iter().chain([Excuse::Outage]) {
+        let leases = rig.take_leases(sub, LeaseKind::Native, 9_000);
+        let nack = |lease| (lease, excuse.nack(500, String::new(), Some(1_000)));
+        let record = rig.queue.settle_taken_record(sub, leases.into_iter().map(nack));
+        let consumer = PUSH_CONSUMER.to_owned();
+        rig.apply(&Record::Named(Box::new(NamedRecord { consumer, record })));
+    }
+    rig.wait(5_001);
+    settle_as(&mut rig, sub, PUSH_CONSUMER, Excuse::Outage.nack(500, String::new(), None));
+    rig.publish_messages(topic, &[keyed(100)]);
+    rig.wait(5_001);
+    settle_as(&mut rig, sub, PUSH_CONSUMER, Action::Ack);
+    assert!(rig.queue.subscriptions[&sub].is_finished(100));
 }
 
 #[test]

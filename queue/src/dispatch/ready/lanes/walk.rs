@@ -10,7 +10,7 @@ use millpond_protocol::Timestamp;
 
 use super::aside::AsidePass;
 use super::tasks::TaskPass;
-use crate::dispatch::ready::probes::PushProbe;
+use crate::dispatch::ready::probes::{Position, PushProbe};
 use crate::limits::LANE_SKIPS_MAX;
 use crate::record::{KeyHash, LaneId};
 use crate::state::subscription::Subscription;
@@ -86,18 +86,27 @@ impl Walk {
         let oldest = || candidates.iter().min_by_key(|(turn, _)| turn.ticket);
         let usual = untried.or_else(oldest).map(|(turn, _)| *turn);
         let far = usual.zip(probe).and_then(|(first, probe)| {
-            let kind = probe.kind(untried.is_some())?;
-            let is_wanted = |(turn, key): &(Turn, KeyHash)| {
-                !sub.has_key_outage(*key)
-                    && (kind == JobKind::Tried || sub.has_untried(*turn, *key))
+            let search = |kind: JobKind, position: Position| {
+                let is_wanted = |(turn, key): &(Turn, KeyHash)| {
+                    !sub.has_key_outage(*key)
+                        && (kind == JobKind::Tried || sub.has_untried(*turn, *key))
+                };
+                position.search(first.ticket..=lanes.progress.next_ticket, |ticket| {
+                    let turns = lanes.turns_from(Turn { ticket, ..first }).take(READ_AHEAD);
+                    turns
+                        .take_while(|(it, _)| (it.rank, it.leases) == (first.rank, first.leases))
+                        .find(is_wanted)
+                })
             };
-            let tickets = first.ticket..=lanes.progress.next_ticket;
-            probe.position_of(kind).search(tickets, |ticket| {
-                let turns = lanes.turns_from(Turn { ticket, ..first }).take(READ_AHEAD);
-                turns
-                    .take_while(|(turn, _)| (turn.rank, turn.leases) == (first.rank, first.leases))
-                    .find(is_wanted)
-            })
+            // Keys that have failed can fill the candidates, and a key that has arrived since is behind them all.
+            let arrived = match untried {
+                None if may_start => search(JobKind::Untried, Position::Newest),
+                _ => None,
+            };
+            match probe.kind(untried.is_some() || arrived.is_some())? {
+                JobKind::Untried if arrived.is_some() => arrived,
+                kind => search(kind, probe.position_of(kind)),
+            }
         });
         let chosen = far.map(|(turn, _)| turn).or(usual);
         let chosen = chosen.or_else(|| sub.most_overdue_key_probe(now));

@@ -288,6 +288,19 @@ fn a_410_explains_a_pause_until_the_next_resume() {
 }
 
 #[test]
+fn a_410_that_has_stopped_only_its_key_explains_no_pause() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let subscription = rig.sub(topic, "s");
+    rig.set_rules(subscription, push().breaker_codes(PUSH_BREAKER_CODES).fair(true));
+    rig.publish(topic, 1);
+    let gone = Excuse::Outage.nack(410, String::new(), None);
+    settle_as(&mut rig, subscription, PUSH_CONSUMER, gone);
+    rig.apply(&Record::SubscriptionPause { subscription });
+    assert_eq!(rig.view(subscription).stalled.unwrap(), "the subscription is paused");
+}
+
+#[test]
 fn an_upgrade_keeps_a_secret_and_a_new_subscription_of_the_same_name_has_another() {
     let (mut rig, mut subscription) = pushed_at(Level::Accounting);
     let topic = rig.queue.topic_id("t").unwrap();

@@ -41,7 +41,7 @@ const PUSH_WAIT_PARTS: u64 = 64;
 const HASTENED_PARTS: u64 = 8;
 /// The number of messages that are remembered as having opened the breaker.
 pub const OPENERS_MAX: usize = 1_000;
-/// The status that pauses a push subscription. The pusher never nacks with it otherwise.
+/// The status that pauses a push subscription, or stops one of its keys.
 pub const GONE_CODE: u32 = 410;
 const DAY_NS: u64 = 86_400_000_000_000;
 /// A burst is cut to what its rate issues in 400 years, so that the time at which its bucket is full fits 64 bits.
@@ -312,7 +312,9 @@ impl Subscription {
 
     /// Describes the pause of a paused subscription.
     pub fn pause_reason(&self) -> &'static str {
-        match self.flow.gone() {
+        // If keys have breakers, a 410 stops only its key, so a pause has another cause.
+        let stops_only_key = self.rules.is_fair() && self.rules.has_breaker();
+        match self.flow.gone().filter(|_| !stops_only_key) {
             Some(_) => "the subscription is paused, because its endpoint responded with 410 Gone",
             None => "the subscription is paused",
         }

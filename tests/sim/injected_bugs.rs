@@ -149,12 +149,9 @@ impl Bug {
         use core::Bug::*;
         use shard::Bug::*;
         match self {
+            Self::Core(DeadlineNotInSnapshot) => |plan| plan.has_long_leases,
             Self::Core(
-                ClaimIgnored
-                | ClaimInGroupIgnored
-                | StepAfterFinish
-                | ExtendedLeaseTimesOut
-                | DeadlineNotInSnapshot,
+                ClaimIgnored | ClaimInGroupIgnored | StepAfterFinish | ExtendedLeaseTimesOut,
             )
             | Self::Shard(TakeBeforeSync | EmptyTakeNotHeld) => |plan| !plan.takers.is_empty(),
             Self::Core(OutageCharges | FlowNotInSnapshot) => |plan| plan.flow.is_some(),

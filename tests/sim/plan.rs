@@ -27,6 +27,8 @@ pub struct Plan {
     /// The clients without a session. A world that has them has only one topic and one subscription.
     pub appenders: Vec<ProducerPlan>,
     pub takers: Vec<LeaseKind>,
+    /// Some takes outlast the grace after a restart, which would otherwise hide a lost deadline.
+    pub has_long_leases: bool,
     /// The subscription is created as an SQS queue, whose dead letters go to another one.
     pub is_sqs_queue: bool,
     /// The first subscription's rate limit and circuit breaker, if it has either.
@@ -210,6 +212,7 @@ impl Plan {
         let kinds = if self.is_sqs_queue { &kinds[..1] } else { &kinds };
         self.takers = (0..2).map(|_| *rng.pick(kinds)).collect();
         let config = &mut self.subs[0].config;
+        self.has_long_leases = config.lease_ms.is_multiple_of(4);
         config.mode = SubscriptionMode::Queue;
         if self.is_sqs_queue {
             // Of these settings, the broker chooses all but the delivery limit.
@@ -279,6 +282,7 @@ impl Plan {
             consumers,
             appenders: Vec::new(),
             takers: Vec::new(),
+            has_long_leases: false,
             is_sqs_queue: false,
             flow: None,
             lanes: None,

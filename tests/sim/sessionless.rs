@@ -15,6 +15,8 @@ use crate::rng::digest;
 
 /// Lease durations during the fault phase, in milliseconds. The short ones end between two crashes.
 const LEASES_MS: [u64; 7] = [0, 5, 20, 20, 100, 1_000, 3_000];
+/// Replaces the longest of those in the takes of a world with long leases.
+pub const LONG_LEASE_MS: u64 = 20_000;
 /// Waits during the fault phase, in milliseconds.
 const WAITS_MS: [u64; 5] = [0, 0, 10, 200, 2_000];
 const DRAIN_LEASE_MS: u64 = 8_000;
@@ -180,6 +182,8 @@ impl Taker {
             true => (DRAIN_WAIT_MS, DRAIN_LEASE_MS),
             false => (*cx.rng.pick(&WAITS_MS), *cx.rng.pick(&LEASES_MS)),
         };
+        let is_long = cx.plan.has_long_leases && LEASES_MS.last() == Some(&lease_ms);
+        let lease_ms = if is_long { LONG_LEASE_MS } else { lease_ms };
         let options = TakeOptions {
             count: *cx.rng.pick(&[1, 3, 10]),
             bytes: u64::MAX,

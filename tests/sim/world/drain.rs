@@ -3,6 +3,7 @@
 use super::{Client, World};
 use crate::history::{End, Event};
 use crate::oracle::Violation;
+use crate::sessionless::LONG_LEASE_MS;
 use crate::{observe, operator, schedules, tasks, visitor};
 
 /// The drain deadline (invariant I11) allows for these four waits plus some time per message: a session's grace period,
@@ -21,7 +22,9 @@ impl World {
     /// Returns the time allowed for the drain phase. A topic with a message limit refuses publishes while it is full of
     /// waiting messages, so each refill can take as long as the longest wait.
     pub(super) fn drain_time_us(&self) -> u64 {
-        let waits = GRACE_US + LONGEST_LEASE_US + LONGEST_WAIT_US + RECONNECT_US;
+        let lease_us =
+            if self.plan.has_long_leases { LONG_LEASE_MS * 1_000 } else { LONGEST_LEASE_US };
+        let waits = GRACE_US + lease_us + LONGEST_WAIT_US + RECONNECT_US;
         let publishers = self.plan.producers.iter().chain(&self.plan.appenders);
         let messages: u64 = publishers.clone().map(|plan| plan.messages).sum();
         let delays = &self.plan.delays;

@@ -157,8 +157,9 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
     for name in ["topic", "subscription"]:
         document["components"]["parameters"][name]["schema"] = {"type": "string"}
         fixed += f'"path.{name}" = "{NAMES[name]}"\n'
+    # The format `int64` only tells generators to use 64 bits. The broker also takes numbers that need the sign bit.
+    strict = json.loads(json.dumps(document).replace('"format": "int64"', '"format": "uint64"'))
     # A worker's malformed settlement fails alone, in a successful response. The other route covers the same fields.
-    strict = copy.deepcopy(document)
     remove_fields(strict, lambda name, fields: name == "settlements" and "worker" in fields)
     # So does a malformed item of a lookup, one of many batches, or one queue of a worker's registration.
     strict["components"]["schemas"] |= {"SoughtMessage": {}, "NewBatch": {}, "RegisteredQueue": {}}

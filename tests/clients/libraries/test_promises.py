@@ -226,10 +226,11 @@ def test_a_few_bad_jobs_die_and_hold_up_no_other(shop):
     for healthy in names(5):
         shop.finish(*shop.send(healthy), shop.send_other())
         shop.advance(10)
-    # For push delivery, the third failure in a row may be an outage, and so costs no attempt.
-    third = [1, 1, 2, 3] if shop.way.runs_in_broker else [1, 2, 3]
     assert shop.outcomes(*bad) == {"dead"}
-    assert sorted(attempts(shop, job) for job in bad) == [third, [1, 2, 3], [1, 2, 3]]
+    third, *others = sorted(attempts(shop, job) for job in bad)
+    assert others == [[1, 2, 3]] * 2
+    # For push delivery, a third failure that comes before the first success may be an outage, and so costs no attempt.
+    assert third == [1, 2, 3] or (shop.way.runs_in_broker and third == [1, 1, 2, 3])
 
 
 # A task's job gets its whole `outage_max` instead.

@@ -464,6 +464,8 @@ fn after_a_crash_verify_admits_the_unchecked_end_and_a_dump_names_the_holes() {
     }
     broker.kill();
     assert!(is_admitted(&broker.data));
+    // A slow run has had the time to confirm some entries, which would widen the second hole.
+    let _ = std::fs::remove_file(broker.data.join("log/durable"));
 
     let items = log("dump --output json", &broker.data).json_lines();
     let entries = Vec::from_iter(items.iter().filter(|item| item["type"] == "entry"));

@@ -59,11 +59,15 @@ async fn a_client_reconnects_while_its_log_is_blocked() {
     // The broker's own builder would keep the client on this thread.
     let builder = Client::builder().ca_pem(broker.ca_pem().unwrap());
     let client = builder.connect(&broker.url()).await.unwrap();
-    let locked = output.0.lock();
+    let mut locked = output.0.lock();
+    locked.clear();
     let _broker = broker.restart().await.unwrap();
     timeout(TIMEOUT, client.publish("orders", Message::new("m"))).await.unwrap().unwrap();
     drop(locked);
-    until(async || String::from_utf8_lossy(&output.0.lock()).contains("shutting down")).await;
+    // The connection may close before the broker's notice is read, so either can be the event that had to wait.
+    let events = ["the broker is shutting down", "the connection to the broker has ended"];
+    let is_logged = |event| String::from_utf8_lossy(&output.0.lock()).contains(event);
+    until(async || events.into_iter().any(is_logged)).await;
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use millpond_drill::network::Network;
 
-use super::harness::{Member, invite, member, server, wait_for_three_voters};
+use super::harness::{Member, invite, member, server, transfer, wait_for_three_voters};
 use crate::common::{CONFIG, Server, WAIT_MAX, port, wait};
 
 const MIB: u64 = 1 << 20;
@@ -55,7 +55,7 @@ fn a_copy_continues_after_a_restart_with_another_leader_and_a_newer_snapshot() {
     wait::until(WAIT_MAX, || {
         (snapshots(second) != before).then_some(()).ok_or("no newer snapshot".to_owned())
     });
-    cluster.good(&format!("cluster transfer {}", second.address));
+    transfer(&cluster, &format!(" {}", second.address));
     network.heal();
     joiner.start();
     wait_until_current(&cluster, joiner);
@@ -93,7 +93,7 @@ fn a_repair_continues_its_copy_after_a_restart() {
     wait_for_log(&members[2], "replaced with an intact copy");
     assert_sent_once_since(&network, began, bytes);
     wait_for_three_voters(&cluster);
-    cluster.good(&format!("cluster transfer {}", members[2].address));
+    transfer(&cluster, &format!(" {}", members[2].address));
     assert_eq!(cluster.json("topic show bulk")["next_offset"], 32);
 }
 

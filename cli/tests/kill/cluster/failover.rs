@@ -7,7 +7,7 @@ use std::time::Instant;
 use millpond_client::{Client, Message, Producer};
 use tokio::runtime::Runtime;
 
-use super::harness::{Cluster, Member, assert_says, note, notes};
+use super::harness::{Cluster, Member, assert_says, note, notes, transfer};
 use crate::common::{WAIT_MAX, text, wait};
 use crate::kill::load::Load;
 use crate::kill::rounds;
@@ -123,14 +123,6 @@ fn a_minority_refuses_writes_and_reads_until_the_majority_is_back() {
     cluster.members[first].start();
     note(&cluster, 2, "after");
     assert_eq!(notes(&cluster), ["before", "after"]);
-}
-
-/// Runs `cluster transfer`, which is refused while the successor is slow to respond.
-fn transfer(cluster: &Cluster, argument: &str) -> serde_json::Value {
-    wait::until(WAIT_MAX, || match cluster.run(&format!("cluster transfer{argument} -o json")) {
-        run if run.code == 0 => Ok(run.json()),
-        run => Err(format!("{run:?}")),
-    })
 }
 
 /// A producer that stays connected, and measures how long the first publish after a fault takes.

@@ -288,6 +288,14 @@ pub fn wait_for_three_voters(server: &Server) -> Value {
     })
 }
 
+/// Runs `cluster transfer`, which is refused while the successor is slow to respond.
+pub fn transfer(server: &Server, argument: &str) -> Value {
+    wait::until(WAIT_MAX, || match server.run(&format!("cluster transfer{argument} -o json")) {
+        run if run.code == 0 => Ok(run.json()),
+        run => Err(format!("{run:?}")),
+    })
+}
+
 /// Finds a member in the JSON of `cluster status`.
 pub fn member<'a>(status: &'a Value, address: &str) -> Option<&'a Value> {
     let mut members = status["members"].as_array().unwrap().iter();

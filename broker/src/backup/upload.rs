@@ -89,7 +89,7 @@ struct Wanted {
     time: Timestamp,
 }
 
-/// What the source's log had at the last entry of the previous backup.
+/// The fingerprint and the identity of the source's log at the last entry of the previous backup.
 #[derive(Copy, Clone)]
 struct Ancestor {
     fingerprint: Option<u64>,

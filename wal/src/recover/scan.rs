@@ -73,7 +73,7 @@ pub(crate) struct ScanTarget {
     pub end: Option<u64>,
 }
 
-/// What a scan does about a block that the disk cannot read.
+/// How a scan handles a block that the disk cannot read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnReadError {
     Fail,

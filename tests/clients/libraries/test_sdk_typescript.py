@@ -79,8 +79,8 @@ def test_an_import_loads_few_modules():
 
 
 def test_the_guide_shows_the_example_files():
-    pages = ["use/typescript.md", "use/library-topics.md", "operate/tracing.md"]
-    shown = [block for page in pages for block in blocks(f"docs/{page}", "ts")]
+    pages = ["docs/use/typescript.md", "docs/use/library-topics.md", "sdk/typescript/REFERENCE.md"]
+    shown = [block for page in pages for block in blocks(page, "ts")]
     files = {path.name: path.read_text() for path in EXAMPLES.glob("typescript_*.ts")}
     del files["typescript_outbox.ts"]
     assert "/typescript_outbox.ts)" in (REPOSITORY / "docs/use/outbox.md").read_text()

@@ -1,4 +1,4 @@
-# A cluster of three brokers, with Prometheus and Grafana. See docs/operate/deploy.md.
+# A cluster of three brokers, with Prometheus and Grafana. See deploy/README.md.
 name: millpond
 
 x-confined: &confined

@@ -1,4 +1,4 @@
-# A cluster of three brokers. See docs/operate/deploy.md.
+# A cluster of three brokers. See deploy/README.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: millpond

@@ -1,5 +1,5 @@
 # A pod with the volume of a stopped member, for a restore or a recovery. It is not part of the kustomization. See
-# docs/operate/deploy.md.
+# deploy/README.md.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -145,7 +145,7 @@ def test_a_first_seed_that_lost_its_disk_founds_nothing_and_joins_once_it_is_rem
 
 def follow(compose, heading, *restore_flags):
     """Runs the manual's commands, with the test's containers in place of `docker compose`."""
-    for line in blocks("operate/deploy.md", heading)[0].splitlines():
+    for line in blocks("deploy/README.md", heading)[0].splitlines():
         match shlex.split(line, comments=True):
             case ["docker", "compose", "rm", "--stop", "--force", *names]:
                 for name in names:

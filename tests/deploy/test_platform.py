@@ -26,7 +26,7 @@ def platform(image, tmp_path):
 
 
 def test_the_readmes_task_survives_a_redeployment_with_two_variables(platform, programs, tmp_path):
-    token = run("sh", "-ec", blocks("operate/deploy.md", "Hosting platforms")[0]).strip()
+    token = run("sh", "-ec", blocks("deploy/README.md", "Hosting platforms")[0]).strip()
     variables = {"MILLPOND_BROKER_ADMIN_TOKEN": token, "MILLPOND_BROKER_API_TLS": "proxy"}
     public = LIBRARY | {"MILLPOND_URL": f"https://{token}@{EDGE}", "MILLPOND_CA_PEM": platform.certificate.read_text()}
 
@@ -73,7 +73,7 @@ def test_the_readmes_task_survives_a_redeployment_with_two_variables(platform, p
 
 def test_the_compose_file_for_one_broker_runs_an_order(image, programs, tmp_path):
     source = DEPLOY / "docker/app"
-    run("sh", "-ec", blocks("operate/deploy.md", "Compose: an application")[0].splitlines()[1], cwd=tmp_path)
+    run("sh", "-ec", blocks("deploy/README.md", "Compose: an application")[0].splitlines()[1], cwd=tmp_path)
     resolve = ["docker-compose", "--env-file", tmp_path / ".env", "--file", source / "compose.yaml", "config"]
     services = json.loads(run(*resolve, "--format=json", env=os.environ | {"DOCKER_CONFIG": str(tmp_path)}))["services"]
 

@@ -19,7 +19,7 @@ from programs import DEPLOY, run
     ],
 )
 def test_the_query_for_keda(tmp_path, has_leader, demand, delivered, expected):
-    page = (REPOSITORY / "docs/operate/scaling.md").read_text()
+    page = (REPOSITORY / "deploy/README.md").read_text()
     (recipe,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
     (trigger,) = yaml.safe_load(recipe)["spec"]["triggers"]
     series = {}

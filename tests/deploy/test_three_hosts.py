@@ -49,7 +49,7 @@ def test_the_recipe_gives_a_cluster_that_a_load_balancer_can_check_and_use(hosts
     run(DEPLOY / "debian/build", os.environ["MILLPOND_BINARY"], tmp_path, env=uncompressed)
     (hosts.directory / "millpond").symlink_to(os.environ["MILLPOND_BINARY"])
     env = os.environ | {"PATH": f"{hosts.directory}:{os.environ['PATH']}", "MILLPOND_CONNECT_TIMEOUT": "60s"}
-    install, connect = blocks("operate/cluster.md", "Set up three machines")
+    install, connect = blocks("docs/operate/cluster.md", "Set up three machines")
     ca = tmp_path / "ca.pem"
 
     def shell(script):

@@ -1,4 +1,4 @@
-# One broker, a web application and its worker. See docs/operate/deploy.md.
+# One broker, a web application and its worker. See deploy/README.md.
 name: shop
 
 x-app: &app
@@ -18,7 +18,7 @@ services:
       context: ../../..
       dockerfile: deploy/docker/Dockerfile
     environment:
-      MILLPOND_BROKER_ADMIN_TOKEN: ${TOKEN:?put a token into .env, as docs/operate/deploy.md shows}
+      MILLPOND_BROKER_ADMIN_TOKEN: ${TOKEN:?put a token into .env, as deploy/README.md shows}
       # Only this machine and these containers can reach the port.
       MILLPOND_BROKER_API_TLS: "off"
     ports: ["127.0.0.1:7480:7480"]

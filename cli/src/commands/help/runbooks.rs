@@ -3,6 +3,7 @@
 use clap::error::ErrorKind;
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate");
+const RECIPES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/README.md");
 /// A value for each placeholder that does not parse as it is.
 const PLACEHOLDERS: &[(&str, &str)] = &[
     ("OFFSET", "7"),
@@ -21,8 +22,8 @@ const BEFORE_COMMAND: &[&str] = &["$", "--", "{", "sudo", "millpond-1"];
 fn every_command_in_the_operators_manual_parses() {
     let mut count = 0;
     let mut errors = Vec::new();
-    for entry in std::fs::read_dir(PAGES).unwrap() {
-        let path = entry.unwrap().path();
+    let pages = std::fs::read_dir(PAGES).unwrap().map(|entry| entry.unwrap().path());
+    for path in pages.chain([std::path::PathBuf::from(RECIPES)]) {
         if path.extension().is_none_or(|extension| extension != "md") {
             continue;
         }

@@ -78,7 +78,7 @@ async fn the_metrics_reference_lists_every_metric_with_its_type_and_labels() {
 
 #[test]
 fn the_manual_lists_every_finding_with_its_severity() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/monitoring.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/troubleshooting.md");
     let page = std::fs::read_to_string(path).unwrap();
     for kind in Kind::ALL {
         let row = format!("| `{}` | {} |", kind.code(), kind.severity().as_str());

@@ -1,4 +1,4 @@
-# Alerts for Millpond. They need recording.yml. See docs/operate/monitoring.md.
+# Alerts for Millpond. They need recording.yml. See docs/operate/alerts.md.
 #
 # Runbook links point to the manual that the .deb installs, unless the external label `millpond_docs` has the URL of
 # another copy of the docs directory.
@@ -21,7 +21,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.subscription }} {{ $labels.topic }}/{{ . }}{{ end }} is using up its {{ $labels.slo }} error budget within days."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#an-error-budget-is-burning'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#an-error-budget-is-burning'
 
       - alert: MillpondErrorBudgetBurning
         expr: |
@@ -33,7 +33,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.subscription }} {{ $labels.topic }}/{{ . }}{{ end }} will miss its {{ $labels.slo }} objective at this rate."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#an-error-budget-is-burning'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#an-error-budget-is-burning'
 
   - name: millpond-brokers
     rules:
@@ -51,7 +51,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Prometheus has no Millpond targets, so no other alert can fire."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#set-up-prometheus'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/alerts.md#set-up-prometheus'
 
       - alert: MillpondDiskLow
         expr: millpond_disk_level == 1
@@ -75,7 +75,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory budget."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#memory-is-short'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#memory-is-short'
 
       - alert: MillpondWindowMemoryExhausted
         expr: millpond_window_pool_exhausted == 1
@@ -83,7 +83,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has no memory left in its {{ $labels.pool }} pool."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#window-memory-is-exhausted'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#memory-is-short'
 
       - alert: MillpondFileDescriptorsLow
         expr: process_open_fds{job=~"millpond.*"} / process_max_fds > 0.9
@@ -149,7 +149,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} commits nothing: {{ $labels.code }}."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#commits-are-stalled'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#commits-are-stalled'
 
       - alert: MillpondHistoryShortened
         expr: max by (job) (millpond_findings{code="history_shortened"}) > 0
@@ -189,7 +189,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} is slow to sync."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#findings'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#findings'
 
       - alert: MillpondCertificateExpiring
         expr: max by (job, instance) (millpond_findings{code="certificate"}) > 0
@@ -197,7 +197,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires soon, or cannot be used."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#a-certificate-expires'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-certificate-expires'
 
       - alert: MillpondTokenExpiring
         expr: max by (job) (millpond_findings{code="token_expiring"}) > 0
@@ -505,7 +505,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ with $labels.task }}Task {{ . }} of {{ end }}{{ $labels.topic }}/{{ $labels.subscription }} is paused on only {{ $value }} of its clusters."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#a-queue-is-paused-on-only-some-clusters'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-queue-is-paused-on-only-some-clusters'
 
   - name: millpond-cluster
     rules:
@@ -549,7 +549,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Backups of {{ $labels.job }} have stopped, because its leader has no backup.to."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#members-differ'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#members-differ'
 
       - alert: MillpondMemberStuck
         expr: max by (job) (millpond_findings{code="member_behind"}) > 0
@@ -573,7 +573,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A link between members of {{ $labels.job }} is bad: {{ $labels.code }}."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#findings'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#findings'
 
       - alert: MillpondMembersDiffer
         expr: max by (job, code) (millpond_findings{code=~"settings_differ|clocks_differ|versions_differ|backup_not_shared"}) > 0
@@ -581,7 +581,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The members of {{ $labels.job }} do not match: {{ $labels.code }}."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#members-differ'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#members-differ'
 
       # A repair takes seconds and restarts the member, so only the others' counters remember it.
       - alert: MillpondStateDiffers

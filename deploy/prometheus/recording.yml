@@ -1,4 +1,4 @@
-# Recording rules for Millpond, which alerts.yml and the Grafana dashboard need. See docs/operate/monitoring.md.
+# Recording rules for Millpond, which alerts.yml and the Grafana dashboard need. See docs/operate/alerts.md.
 #
 # Each broker or cluster must be one Prometheus job, whose name starts with "millpond". Scrape it at least every 30 s.
 groups:

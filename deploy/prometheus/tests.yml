@@ -90,7 +90,7 @@ tests:
           - exp_labels: { job: millpond, instance: a, severity: warning }
             exp_annotations:
               summary: a uses 95% of its memory budget.
-              runbook_url: file:///usr/share/doc/millpond/docs/operate/monitoring.md#memory-is-short
+              runbook_url: file:///usr/share/doc/millpond/docs/operate/troubleshooting.md#memory-is-short
 
   - name: an outage burns the budget fast, and the alert ends with the short windows
     interval: 1m
@@ -178,7 +178,7 @@ tests:
           - exp_labels: { job: millpond, slo: processing, topic: t, subscription: s, severity: critical }
             exp_annotations:
               summary: millpond t/s is using up its processing error budget within days.
-              runbook_url: https://wiki.example/millpond/operate/monitoring.md#an-error-budget-is-burning
+              runbook_url: https://wiki.example/millpond/operate/troubleshooting.md#an-error-budget-is-burning
 
   - name: each problem of a task alerts once, by name, and from the leader alone
     interval: 1m
@@ -296,7 +296,7 @@ tests:
           - exp_labels: { topic: some, subscription: run, severity: warning }
             exp_annotations:
               summary: some/run is paused on only 1 of its clusters.
-              runbook_url: &partly_paused file:///usr/share/doc/millpond/docs/operate/monitoring.md#a-queue-is-paused-on-only-some-clusters
+              runbook_url: &partly_paused file:///usr/share/doc/millpond/docs/operate/troubleshooting.md#a-queue-is-paused-on-only-some-clusters
           - exp_labels: { topic: all, subscription: run, task: export, severity: warning }
             exp_annotations:
               summary: Task export of all/run is paused on only 1 of its clusters.

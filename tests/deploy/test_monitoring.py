@@ -31,7 +31,7 @@ def test_the_rules_pass_their_tests_and_every_alert_fires_in_one(rules, tests):
 
 
 @pytest.mark.parametrize(
-    ("rules", "listing"), [("alerts.yml", "operate/monitoring.md"), ("outbox.yml", "use/outbox.md")]
+    ("rules", "listing"), [("alerts.yml", "operate/troubleshooting.md"), ("outbox.yml", "use/outbox.md")]
 )
 def test_every_alert_links_to_a_runbook_and_is_in_the_manual(rules, listing):
     manual = (REPOSITORY / "docs" / listing).read_text()
@@ -49,7 +49,7 @@ def test_the_manual_lists_exactly_the_problems_of_the_api() -> None:
     # A missing handler is always reported as a task's problem.
     of_subscriptions = set(schemas["Problem"]["enum"]) - {"no_handler"}
     of_topics = set(re.findall(r"`([a-z]+_[a-z_]+)`", schemas["QueueProblem"]["properties"]["code"]["description"]))
-    manual = (REPOSITORY / "docs/operate/monitoring.md").read_text()
+    manual = (REPOSITORY / "docs/operate/troubleshooting.md").read_text()
     section = manual.split("## Problems of subscriptions and tasks\n")[1].split("\n#")[0]
     assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == of_tasks | of_subscriptions | of_topics
 
@@ -64,7 +64,7 @@ def test_the_manual_lists_exactly_the_problems_of_the_api() -> None:
     ],
 )
 def test_the_manuals_rules_for_one_task(tmp_path, last_success, hour, fires):
-    (recipe,) = re.findall(r"```yaml\n(.*?)```", (REPOSITORY / "docs/operate/monitoring.md").read_text(), re.DOTALL)
+    (recipe,) = re.findall(r"```yaml\n(.*?)```", (REPOSITORY / "docs/operate/alerts.md").read_text(), re.DOTALL)
     waiting, nightly = yaml.safe_load(recipe)["groups"][0]["rules"]
     series = {
         'millpond:serving{instance="a"}': "1x40",

@@ -1,4 +1,4 @@
-//! The kinds of problem that a broker reports about itself and its cluster. `docs/operate/monitoring.md` lists them.
+//! The kinds of problem that a broker reports about itself and its cluster. `docs/operate/troubleshooting.md` lists them.
 //!
 //! `health` decides when each applies. A broker is ready exactly while it has no critical finding.
 

@@ -77,7 +77,7 @@ def test_a_problem_is_posted_once_with_its_remedy_and_link_and_so_is_its_end(
     assert posts == [[(DEAD, "began")], [(DEAD, "ended")]]
     wait_until(lambda: metric(broker, "millpond_alert_posts_total") == 2)
 
-    page = (REPOSITORY / "docs/reference/alerts.md").read_text()
+    page = (REPOSITORY / "docs/operate/alerts.md").read_text()
     example = json.loads(page.split("```json")[1].split("```")[0])
     assert json.loads(hook.calls[0].body).keys() == example.keys()
     assert began.keys() == example["alerts"][0].keys()

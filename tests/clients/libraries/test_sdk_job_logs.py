@@ -11,7 +11,7 @@ from http_support import Api
 from sdk_support import SCENARIOS, blocks, environment
 
 RUN = "/v1/topics/tasks/subscriptions/run"
-GUIDE = "docs/use/library-workers.md"
+GUIDE = "sdk/WORKERS.md"
 TIMEOUT = "the handler exceeded the processing timeout of "
 SUPERVISOR = [sys.executable, "-m", "millpond", "work", "hangs:app"]
 IN_PROCESS = "import asyncio, hangs; asyncio.run(hangs.app.work())"

@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 use millpond_queue::{PUBLISH_FIXED_BYTES, RecordId};
@@ -110,6 +111,18 @@ fn measure(messages: &[u8], count: u32, bytes: usize) -> (u32, usize) {
         rest = after;
     }
     (taken, messages.len() - rest.len())
+}
+
+/// How much one read returns. It is always at least one message.
+#[derive(Copy, Clone, Debug)]
+pub(crate) enum ReadSize {
+    /// About this many bytes. A record of up to this size, or up to [`RECORD_BYTES_FREE`], may be read for them.
+    Bytes(usize),
+    /// Like `Bytes`, but a record that is read whole gives all of its wanted messages, so that the next read need not
+    /// read it again.
+    Records(usize),
+    /// The wanted messages of one record, which may be as large as a frame.
+    LargeRecord,
 }
 
 /// Why a body cannot be read.
@@ -237,13 +250,24 @@ impl<S: Storage> Bodies<S> {
         count: u32,
         bytes: usize,
     ) -> Result<Vec<Run>, BodyError> {
-        if let Some(runs) = self.cache.read(topic, offset, count, bytes) {
-            return Ok(runs);
-        }
-        if count > 0 && (count <= SPAN_MESSAGES_MAX || self.layouts.has(topic, offset)) {
-            let span = Span { topic, offset, count };
-            let runs = self.read_scattered(vec![span], bytes).await?;
-            return Ok(runs.into_iter().map(|(_, run)| run).collect());
+        self.read_span(Span { topic, offset, count }, ReadSize::Bytes(bytes)).await
+    }
+
+    /// Like [`Self::read`], for any [`ReadSize`].
+    pub(crate) async fn read_span(
+        &self,
+        span: Span,
+        size: ReadSize,
+    ) -> Result<Vec<Run>, BodyError> {
+        let Span { topic, offset, count } = span;
+        if let ReadSize::Bytes(bytes) | ReadSize::Records(bytes) = size {
+            if let Some(runs) = self.cache.read(topic, offset, count, bytes) {
+                return Ok(runs);
+            }
+            if count > 0 && (count <= SPAN_MESSAGES_MAX || self.layouts.has(topic, offset)) {
+                let runs = self.read_scattered(vec![span], bytes).await?;
+                return Ok(runs.into_iter().map(|(_, run)| run).collect());
+            }
         }
         self.failures.check(topic, offset)?;
         let reader = self.reader.clone();
@@ -254,8 +278,7 @@ impl<S: Storage> Bodies<S> {
                 layouts.add(topic, record, origin, Instant::now());
             }
         };
-        let span = Span { topic, offset, count };
-        self.blocking(move || read_rows(&reader, span, bytes, add_layout)).await
+        self.blocking(move || read_rows(&reader, span, size, add_layout)).await
     }
 
     /// Reads the messages of `spans` in order, on a reader thread: about `bytes` in all, but at least one message. It
@@ -358,7 +381,7 @@ pub fn read_log<S: Storage>(
     count: u32,
     bytes: usize,
 ) -> Result<Vec<Run>, BodyError> {
-    read_rows(reader, Span { topic, offset, count }, bytes, |_, _| {})
+    read_rows(reader, Span { topic, offset, count }, ReadSize::Bytes(bytes), |_, _| {})
 }
 
 /// Reads the front of `span` from whole records. `verified` is called with all the messages of each record, and their
@@ -366,10 +389,14 @@ pub fn read_log<S: Storage>(
 fn read_rows<S: Storage>(
     reader: &LogReader<S>,
     span: Span,
-    bytes: usize,
+    size: ReadSize,
     verified: impl Fn(&Run, BodyPosition),
 ) -> Result<Vec<Run>, BodyError> {
     let Span { topic, offset, count } = span;
+    let (bytes, record_bytes_max) = match size {
+        ReadSize::Bytes(bytes) | ReadSize::Records(bytes) => (bytes, bytes.max(RECORD_BYTES_FREE)),
+        ReadSize::LargeRecord => (0, FRAME_BYTES_MAX),
+    };
     let max_rows = (count as usize).min(ROWS_MAX);
     let look_up = |max| reader.rows(topic.0, offset.0, max);
     // The unreadable index may be that of a later row, which must not fail this one.
@@ -392,13 +419,17 @@ fn read_rows<S: Storage>(
             break;
         }
         let same = open.take().filter(|(record, _)| record.place == row.place);
-        let read = || read_record(reader, &row, bytes.max(RECORD_BYTES_FREE));
+        let read = || read_record(reader, &row, record_bytes_max);
+        let run_bytes_max = match size {
+            ReadSize::Bytes(_) => bytes_left,
+            ReadSize::Records(_) | ReadSize::LargeRecord => usize::MAX,
+        };
         let run = match same.map_or_else(read, Ok) {
             Ok(found) => {
                 let (record, position) = open.insert(found);
                 let (run, at) = record.run_of(&row);
                 verified(&run, position.advanced(at));
-                let part = run.part(next, left, bytes_left);
+                let part = run.part(next, left, run_bytes_max);
                 // A record that is mostly repeats of idempotency keys would stay in memory for the sake of a few messages.
                 match run.messages.len() < run.pinned / 2 {
                     true => scattered::detached(part),
@@ -408,7 +439,7 @@ fn read_rows<S: Storage>(
             Err(_) if !runs.is_empty() => break,
             Err(error) => return Err(error),
         };
-        if !runs.is_empty() && run.messages.len() > bytes_left {
+        if !runs.is_empty() && run.messages.len() > run_bytes_max {
             break;
         }
         next = Offset(run.base.0 + u64::from(run.count));

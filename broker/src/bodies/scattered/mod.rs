@@ -15,7 +15,7 @@ use bytes::Bytes;
 use millpond_protocol::{Offset, TopicId};
 use millpond_wal::storage::Storage;
 
-use super::{Bodies, BodyError, RECORD_BYTES_FREE, Run, measure, read_rows};
+use super::{Bodies, BodyError, RECORD_BYTES_FREE, ReadSize, Run, measure, read_rows};
 
 /// A span of at most this many messages is short enough for a scattered read.
 pub const SPAN_MESSAGES_MAX: u32 = 64;
@@ -122,7 +122,7 @@ impl<S: Storage> SpanReader<'_, S> {
             return Ok(vec![run]);
         }
         let end = span.offset.0 + u64::from(span.count);
-        let runs = read_rows(reader, span, bytes, |record, origin| {
+        let runs = read_rows(reader, span, ReadSize::Bytes(bytes), |record, origin| {
             // A record whose messages are all wanted now may never be needed again.
             if record.base < span.offset || end < record.end().0 {
                 layouts.add(span.topic, record, origin, before);

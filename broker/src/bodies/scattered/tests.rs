@@ -267,7 +267,7 @@ fn idle_layouts_are_dropped_before_blocks_are_merged() {
     let later = Instant::now() + Duration::from_secs(3_600);
     for base in (15..30).map(|nth| nth * BATCH) {
         let add = |run: &Run, origin| store.bodies.layouts.add(TOPIC, run, origin, later);
-        read_rows(&store.bodies.reader, one(base), usize::MAX, add).unwrap();
+        read_rows(&store.bodies.reader, one(base), ReadSize::Bytes(usize::MAX), add).unwrap();
     }
     assert_eq!(store.block_bytes(0), None);
     assert!(store.block_bytes(15 * BATCH).unwrap() <= 1_024);

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{Offset, TopicId, WireError};
-use millpond_wal::storage::DirStorage;
+use millpond_wal::storage::{DirStorage, Storage};
 
-use crate::bodies::{Bodies, BodyError, RECORD_BYTES_FREE, Run};
+use crate::bodies::scattered::Span;
+use crate::bodies::{Bodies, BodyError, RECORD_BYTES_FREE, ReadSize, Run};
 use crate::shard::skip_messages;
 
 /// The memory that [`BodyReader::read_small`] may use: a read's target, and a partly used record at each of its ends.
@@ -14,17 +14,17 @@ pub(in crate::service) const SMALL_READ_BYTES_MAX: usize =
     READ_BYTES_TARGET + 2 * RECORD_BYTES_FREE;
 /// One read of the log covers the following bodies within this many offsets.
 const READ_SPAN_MAX: u64 = 2_048;
-/// The size at which such a read ends.
+/// Such a read ends with the record in which it reaches this size.
 const READ_BYTES_TARGET: usize = 256 << 10;
 
-pub(in crate::service) struct BodyReader<'a> {
-    bodies: &'a Bodies<DirStorage>,
+pub(in crate::service) struct BodyReader<'a, S: Storage = DirStorage> {
+    bodies: &'a Bodies<S>,
     /// The messages of the last read, from the one that was asked for last.
     last_read: (TopicId, VecDeque<Run>),
 }
 
-impl<'a> BodyReader<'a> {
-    pub fn new(bodies: &'a Bodies<DirStorage>) -> Self {
+impl<'a, S: Storage> BodyReader<'a, S> {
+    pub fn new(bodies: &'a Bodies<S>) -> Self {
         let last_read = (TopicId(0), VecDeque::new());
         Self { bodies, last_read }
     }
@@ -45,8 +45,12 @@ impl<'a> BodyReader<'a> {
         body: (TopicId, Offset),
         following: impl Iterator<Item = (TopicId, Offset)>,
     ) -> Result<Option<Run>, BodyError> {
-        match self.read_nearby(body, following).await {
-            Err(BodyError::TooLarge { .. }) => self.read_log(body, 1, FRAME_BYTES_MAX).await,
+        if let Some(run) = self.take_from_last_read(body) {
+            return Ok(Some(run));
+        }
+        let span = span(body, following);
+        match self.read_log(span, ReadSize::Records(READ_BYTES_TARGET)).await {
+            Err(BodyError::TooLarge { .. }) => self.read_log(span, ReadSize::LargeRecord).await,
             read => read,
         }
     }
@@ -57,29 +61,17 @@ impl<'a> BodyReader<'a> {
         body: (TopicId, Offset),
         following: impl Iterator<Item = (TopicId, Offset)>,
     ) -> Result<Option<Run>, BodyError> {
-        unless_missing(self.read_nearby(body, following).await)
-    }
-
-    async fn read_nearby(
-        &mut self,
-        body: (TopicId, Offset),
-        following: impl Iterator<Item = (TopicId, Offset)>,
-    ) -> Result<Option<Run>, BodyError> {
         if let Some(run) = self.take_from_last_read(body) {
             return Ok(Some(run));
         }
-        let count = span(body, following);
-        self.read_log(body, count, READ_BYTES_TARGET).await
+        let span = span(body, following);
+        unless_missing(self.read_log(span, ReadSize::Records(READ_BYTES_TARGET)).await)
     }
 
-    async fn read_log(
-        &mut self,
-        (topic, offset): (TopicId, Offset),
-        count: u32,
-        bytes: usize,
-    ) -> Result<Option<Run>, BodyError> {
+    async fn read_log(&mut self, span: Span, size: ReadSize) -> Result<Option<Run>, BodyError> {
+        let Span { topic, offset, .. } = span;
         self.last_read.1.clear();
-        let read = self.bodies.read(topic, offset, count, bytes).await;
+        let read = self.bodies.read_span(span, size).await;
         // A read from the cache does not yield, and examining what it returns takes time.
         tokio::task::yield_now().await;
         self.last_read = (topic, read?.into());
@@ -110,11 +102,11 @@ fn unless_missing(read: Result<Option<Run>, BodyError>) -> Result<Option<Run>, B
     }
 }
 
-/// Returns the number of offsets from a body to the last of the nearby ones that follow it.
+/// Returns the offsets from a body to the last of the nearby ones that follow it.
 fn span(
     (topic, first): (TopicId, Offset),
     following: impl Iterator<Item = (TopicId, Offset)>,
-) -> u32 {
+) -> Span {
     let mut last = first;
     for body in following {
         if body.0 != topic || body.1 <= last || body.1.0 - first.0 >= READ_SPAN_MAX {
@@ -122,5 +114,71 @@ fn span(
         }
         last = body.1;
     }
-    (last.0 - first.0 + 1) as u32
+    Span { topic, offset: first, count: (last.0 - first.0 + 1) as u32 }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use millpond_protocol::{Message, Sequence};
+    use millpond_queue::PUBLISH_FIXED_BYTES;
+    use millpond_wal::sim::SimStorage;
+    use millpond_wal::{Log, Options, RecordId, Row};
+
+    use super::*;
+
+    const TOPIC: TopicId = TopicId(3);
+
+    fn message(offset: u64) -> BytesMut {
+        let mut encoded = BytesMut::new();
+        Message::new(format!("{offset:1000}")).encode(Sequence(1), &mut encoded);
+        encoded
+    }
+
+    /// Returns a log with two batches of `count` messages.
+    fn two_batches(storage: &SimStorage, count: u64) -> Log<SimStorage> {
+        let options = Options { segment_bytes: 4 << 20, ..Options::default() };
+        let mut log = Log::open(storage.clone(), options).unwrap().log;
+        log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).unwrap();
+        for base in [0, count] {
+            let mut body = BytesMut::zeroed(PUBLISH_FIXED_BYTES);
+            (base..base + count).for_each(|offset| body.extend_from_slice(&message(offset)));
+            let mut group = log.new_group();
+            group.push(base + 1, 1, &[&body]);
+            let index = log.append_durable(group).unwrap().index;
+            log.add_row(Row {
+                topic: TOPIC.0,
+                base,
+                count: count as u32,
+                skip: 0,
+                place: RecordId { index, record: 0 },
+                stamp: base + 1,
+            });
+            log.set_applied(index);
+        }
+        log
+    }
+
+    #[tokio::test]
+    async fn one_read_serves_a_whole_batch_and_ends_with_it() {
+        // Both sizes exceed the target of a read, and the second exceeds `RECORD_BYTES_FREE` too.
+        for count in [600, 1_200] {
+            let storage = SimStorage::new(1);
+            let log = two_batches(&storage, count);
+            let bodies = Bodies::new(log.reader(), 4 << 20, 1);
+            let mut reader = BodyReader::new(&bodies);
+            let following = |offset: u64| (offset + 1..2 * count).map(|at| (TOPIC, Offset(at)));
+            reader.try_read((TOPIC, Offset(0)), following(0)).await.unwrap();
+
+            for file in storage.list().unwrap() {
+                storage.fail_reads(&file, 0..u64::MAX).unwrap();
+            }
+            for offset in 1..count {
+                let run = reader.try_read((TOPIC, Offset(offset)), following(offset)).await;
+                assert_eq!(run.unwrap().unwrap().messages, message(offset));
+            }
+            let beyond = reader.try_read((TOPIC, Offset(count)), following(count)).await;
+            assert!(matches!(beyond, Err(BodyError::Unreadable { .. })), "{beyond:?}");
+        }
+    }
 }

@@ -90,7 +90,7 @@ async fn read_bodies(context: &Context, step: &mut SortStep) -> Result<(), WireE
             Err(BodyError::TooLarge { .. }) => {
                 drop(permit);
                 permit = reserve(FRAME_BYTES_MAX).await?;
-                reader.read(body, std::iter::empty()).await?
+                reader.read(body, step.bodies().skip(1)).await?
             }
             read => read.map_err(BodyError::into_wire_error)?,
         };

@@ -39,6 +39,12 @@ impl Queue {
             sub.groups.unreleased.delete(offset);
             self.groups.rows.edit(id, |group| group.is_released = true);
             self.move_due(home, offset, self.last);
+            // Lanes deliver nothing while a due retry has not been woken, and a `Wake` record would cost another commit.
+            if self.has_level(Level::Holds)
+                && let Some(sub) = self.subscriptions.get_mut(&home)
+            {
+                sub.wake_retries(self.last, 1);
+            }
             return self.next_check(id);
         };
         let mut retry = *sub.retries.take(offset).unwrap_or_default();

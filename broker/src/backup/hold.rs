@@ -35,7 +35,7 @@ impl Repository {
     }
 
     /// Fails if no backup may be deleted.
-    pub async fn check_not_held(&self) -> Result<(), BackupError> {
+    pub(super) async fn check_not_held(&self) -> Result<(), BackupError> {
         self.hold().await?.map_or(Ok(()), |hold| Err(BackupError::Held(hold)))
     }
 

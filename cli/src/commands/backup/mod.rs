@@ -307,10 +307,15 @@ async fn prune(args: PruneArgs, format: Format) -> Result<(), Failure> {
     let repository = args.from.open()?;
     let (old, kept) = repository.plan_prune(args.keep).await?;
     // The operator cannot have accepted a loss that is found while this command asks or prunes.
-    let accepts_loss = args.accept_loss && repository.check_not_held().await.is_err();
-    if !old.is_empty() && !accepts_loss {
-        repository.check_not_held().await?;
-    }
+    let hold_warning = match repository.hold().await {
+        Ok(Some(hold)) if !old.is_empty() && !args.accept_loss => {
+            return Err(BackupError::Held(hold).into());
+        }
+        // Nothing else could end a hold that is corrupt.
+        Err(error @ BackupError::Corrupt { .. }) if args.accept_loss => Some(error.to_string()),
+        hold => hold?.map(|hold| hold.to_string()),
+    };
+    let accepts_loss = args.accept_loss && hold_warning.is_some();
     let counts = format!("{} of the {} backups", old.len(), old.len() + kept.len());
     let newest = kept.last().copied().unwrap_or_default();
     let is_versioned = repository.is_versioned(newest).await;
@@ -318,7 +323,9 @@ async fn prune(args: PruneArgs, format: Format) -> Result<(), Failure> {
         let notice = versioned_bucket();
         output::warn(format, format!("{}; {}", notice.problem, notice.remedy));
     }
-    warn_of_hold(&repository, format).await;
+    if let Some(warning) = hold_warning {
+        output::warn(format, warning);
+    }
     if args.confirm.is_dry_run() {
         let object = json!({"removed_backups": old.len(), "kept_backups": kept.len(), "versioned": is_versioned});
         return output::dry_run(format, &format!("delete {counts}"), object);

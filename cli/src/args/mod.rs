@@ -6,6 +6,7 @@ pub mod spelling;
 pub mod verbs;
 
 use clap::{Arg, Args};
+use millpond_broker::internal::LostMessages;
 use millpond_parse::rate;
 use millpond_protocol::Timestamp;
 
@@ -106,6 +107,14 @@ pub fn is_switch(arg: &Arg) -> bool {
 /// Parses a time. A relative one counts from now, on this machine's clock.
 pub fn parse_time(text: &str) -> Result<Timestamp, timestamp::TimeError> {
     timestamp::parse(text, jiff::Timestamp::now())
+}
+
+/// Converts the switch `--accept-loss` of a restore.
+pub fn lost_messages(is_accepted: bool) -> LostMessages {
+    match is_accepted {
+        true => LostMessages::Accept,
+        false => LostMessages::Refuse,
+    }
 }
 
 /// Returns the time from now until `at` on this machine's clock, rounded up. It is negative for a time in the past.

@@ -14,9 +14,7 @@ use indicatif::ProgressBar;
 use millpond_broker::internal::backup::{
     Backup, BackupError, Keep, Location, Moment, Pruned, Repository, Source, Trust, Uploader,
 };
-use millpond_broker::internal::{
-    LostMessages, add_token_at_restore, restore, verify_backups, versioned_bucket,
-};
+use millpond_broker::internal::{add_token_at_restore, restore, verify_backups, versioned_bucket};
 use millpond_client::{Client, Error};
 use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
@@ -27,7 +25,7 @@ use serde_json::{Value, json};
 use self::undo_purge::UndoPurgeArgs;
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::admin::period;
-use crate::args::Kinds;
+use crate::args::{Kinds, lost_messages};
 use crate::commands::serve;
 use crate::commands::stopping::until_stopped;
 use crate::connect;
@@ -516,13 +514,6 @@ fn default_scratch(data: Option<&Path>) -> PathBuf {
     let mut choices = usual.into_iter().chain(data);
     let writable = choices.find(|path| access(*path, Access::WRITE_OK).is_ok());
     writable.unwrap_or(usual[0]).to_owned()
-}
-
-fn lost_messages(is_accepted: bool) -> LostMessages {
-    match is_accepted {
-        true => LostMessages::Accept,
-        false => LostMessages::Refuse,
-    }
 }
 
 fn problems(count: usize) -> Result<(), Failure> {

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use millpond_broker::BrokerBuilder;
 use millpond_broker::internal::backup::{Location, Moment};
-use millpond_broker::internal::{LostMessages, restore_once};
+use millpond_broker::internal::restore_once;
 use millpond_protocol::Timestamp;
 use parking_lot::Mutex;
 
-use crate::args::parse_time;
+use crate::args::{lost_messages, parse_time};
 use crate::failure::Failure;
 
 /// How often the progress is logged.
@@ -39,7 +39,7 @@ impl RestoreFromArgs {
         let invalid = |problem| Failure::Conflict(format!("--restore-from {problem}"));
         let from: Location = url.parse().map_err(invalid)?;
         let moment = self.restore_at.map_or(Moment::Newest, Moment::At);
-        let lost = if self.accept_loss { LostMessages::Accept } else { LostMessages::Refuse };
+        let lost = lost_messages(self.accept_loss);
         let logged = Mutex::new(Instant::now());
         let progress = |bytes: u64, total: u64| {
             let mut logged = logged.lock();

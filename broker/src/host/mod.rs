@@ -1,7 +1,6 @@
-//! Access to the machine: the time, system calls, cryptography, sockets and small files.
+//! Access to the machine: the time, system calls, sockets and small files.
 
 pub mod clock;
-pub(crate) mod crypto;
 pub(crate) mod open_files;
 pub(crate) mod platform;
 pub(crate) mod small_file;

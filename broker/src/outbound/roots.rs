@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use millpond_net::credentials::{self, chain};
+use millpond_net::crypto::ring_provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -12,8 +13,6 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
     CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme,
 };
-
-use crate::host::crypto::default_provider;
 
 /// A verifier that trusts a set of certificates.
 #[derive(Debug)]
@@ -27,7 +26,7 @@ impl Roots {
     pub fn new(certificates: Option<Vec<CertificateDer<'static>>>) -> Self {
         Self {
             trusted: certificates.map_or_else(credentials::Roots::system, credentials::Roots::new),
-            algorithms: default_provider().signature_verification_algorithms,
+            algorithms: ring_provider().signature_verification_algorithms,
         }
     }
 
@@ -37,7 +36,7 @@ impl Roots {
 
     /// Returns the settings for TLS 1.2 and 1.3, which lack only the choice of a client certificate.
     pub fn into_tls(self) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-        ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        ClientConfig::builder_with_provider(Arc::new(ring_provider()))
             .with_safe_default_protocol_versions()
             .expect("ring supports the default versions")
             .dangerous()

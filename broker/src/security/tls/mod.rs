@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use millpond_net::crypto::ring_provider;
 use millpond_protocol::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -39,7 +40,6 @@ use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 
 use crate::config::Config;
-use crate::host::crypto::default_provider;
 use crate::host::small_file::{Readers, read_if_exists, replace};
 use crate::start_error::StartError;
 
@@ -90,7 +90,7 @@ pub(crate) fn api_config(
     wall_us: u64,
 ) -> Result<Arc<rustls::ServerConfig>, StartError> {
     let certificate = server_config(config, wall_us)?.cert_resolver;
-    let mut server = rustls::ServerConfig::builder_with_provider(default_provider().into())
+    let mut server = rustls::ServerConfig::builder_with_provider(ring_provider().into())
         .with_protocol_versions(&[&TLS13, &TLS12])
         .map_err(|error| unusable(&directory(&config.data), error))?
         .with_no_client_auth()
@@ -144,7 +144,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
             cipher_suite::TLS13_AES_256_GCM_SHA384,
             cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ],
-        ..default_provider()
+        ..ring_provider()
     })
 }
 

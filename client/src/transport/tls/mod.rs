@@ -116,9 +116,8 @@ fn provider() -> CryptoProvider {
 }
 
 #[cfg(not(feature = "aws-lc-rs"))]
-#[allow(deprecated, reason = "later releases of rustls prefer AWS-LC")]
 fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    millpond_net::crypto::ring_provider()
 }
 
 impl Ca {

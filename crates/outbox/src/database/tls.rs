@@ -7,13 +7,12 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use millpond_net::credentials::Roots;
-use millpond_net::credentials::{pem, read_file};
+use millpond_net::credentials::{Roots, pem, read_file};
+use millpond_net::crypto::ring_provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{
-    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature,
-    verify_tls13_signature_with_raw_key,
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
@@ -97,7 +96,7 @@ impl Tls {
     }
 
     pub fn connector(&self) -> Result<MakeRustlsConnect, Error> {
-        let provider = Arc::new(provider());
+        let provider = Arc::new(ring_provider());
         let verifier = Verifier {
             roots: self.roots.as_deref().map(read_roots).transpose()?,
             mode: self.mode,
@@ -216,11 +215,6 @@ fn unusable(parameter: &'static str, path: &Path, cause: impl Display) -> Error 
 /// The value of `sslrootcert` that selects the system's root CAs.
 const SYSTEM: &str = "system";
 
-#[allow(deprecated, reason = "later releases of rustls prefer AWS-LC")]
-fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}
-
 #[cfg(test)]
 mod tests {
     use rcgen::{CertificateParams, DnType, KeyPair};
@@ -247,7 +241,7 @@ mod tests {
         let verifier = Verifier {
             roots: root.map(|root| Roots::new(vec![root.clone()])),
             mode,
-            algorithms: provider().signature_verification_algorithms,
+            algorithms: ring_provider().signature_verification_algorithms,
         };
         let name = ServerName::try_from("db").unwrap();
         verifier.verify_server_cert(server, &[], &name, &[], UnixTime::now()).is_ok()

@@ -1,9 +1,10 @@
-//! The cryptography of every TLS connection.
+//! The cryptography of TLS connections.
 
 use rustls::crypto::CryptoProvider;
 
 /// Returns the provider of ring, with all its cipher suites.
+#[must_use]
 #[allow(deprecated, reason = "later releases of rustls prefer AWS-LC")]
-pub(crate) fn default_provider() -> CryptoProvider {
+pub fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }

@@ -39,9 +39,7 @@ pub(super) fn choose(
     let is_gone = verdict.result == PushResult::Gone;
     let is_overload = matches!(verdict.signal, Signal::Refused | Signal::TimedOut);
     match decision {
-        // With fair sharing, only the message's tenant may be gone. An outage stops just that key.
-        _ if is_gone && rules.is_fair() && rules.has_breaker() => Some(Excuse::Outage),
-        _ if is_gone => Some(Excuse::Gone),
+        _ if is_gone => Some(Excuse::of_gone_endpoint(rules)),
         Decision::Outage if is_default => Some(Excuse::Outage),
         Decision::Defer(_) | Decision::Outage
             if is_default || (is_overload && !is_listed(verdict, rules)) =>

@@ -13,6 +13,7 @@
 //! so only it can separate the two parts again.
 
 use millpond_protocol::control::RejectKind;
+use millpond_protocol::rules::SubscriptionRules;
 
 use crate::record::LoggedSettlement;
 
@@ -66,6 +67,13 @@ pub enum Excuse {
 }
 
 impl Excuse {
+    /// Returns the excuse for a 410. With fair sharing, only the message's tenant may be gone. So if keys have breakers,
+    /// it is an outage, which stops just that key.
+    #[must_use]
+    pub fn of_gone_endpoint(rules: &SubscriptionRules) -> Self {
+        if rules.is_fair() && rules.has_breaker() { Self::Outage } else { Self::Gone }
+    }
+
     /// Returns a nack that carries this reason, and so costs no attempt.
     #[must_use]
     pub fn nack(self, code: u16, reason: String, delay_ms: Option<u64>) -> Settlement {

@@ -22,7 +22,7 @@ use super::Subscription;
 use super::lanes::Layout;
 use crate::level::Level;
 use crate::limits::PUSH_CONSUMER;
-use crate::record::FailureKind;
+use crate::record::{Excuse, FailureKind};
 use crate::state::session::Session;
 
 // Records depend on these values.
@@ -312,9 +312,9 @@ impl Subscription {
 
     /// Describes the pause of a paused subscription.
     pub fn pause_reason(&self) -> &'static str {
-        // If keys have breakers, a 410 stops only its key, so a pause has another cause.
-        let stops_only_key = self.rules.is_fair() && self.rules.has_breaker();
-        match self.flow.gone().filter(|_| !stops_only_key) {
+        // If a 410 stops only its key, a pause has another cause.
+        let pauses_all = Excuse::of_gone_endpoint(&self.rules) == Excuse::Gone;
+        match self.flow.gone().filter(|_| pauses_all) {
             Some(_) => "the subscription is paused, because its endpoint responded with 410 Gone",
             None => "the subscription is paused",
         }

@@ -6,6 +6,7 @@ use millpond_broker::{Broker, BrokerBuilder, Config};
 use serde_json::json;
 
 use crate::common::{Server, port};
+use crate::http;
 
 /// Prepares a cluster of one member at level 1. A new cluster has the newest level, so this one continues an old log.
 fn at_first_level(data: &Path) -> BrokerBuilder {
@@ -60,4 +61,28 @@ fn a_rate_per_day_is_rounded_with_a_warning_and_applies_once() {
     server.good("subscription create rated billing --rate 1/7s --if-not-exists");
     assert_eq!(server.json(&format!("{apply} --dry-run"))["changes"], json!([]));
     runtime.block_on(broker.shutdown()).unwrap();
+}
+
+#[test]
+fn the_api_level_rises_only_with_the_feature_level() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let mut config = at_first_level(&data).config().clone();
+    let api = port::stable_address();
+    config.api.listen = Some(api);
+    let api_level = || {
+        let response = http::send_blocking(http::get(api, "/v1/whoami")).unwrap();
+        response.json()["api_level"].clone()
+    };
+    let server = Server { listen: config.listen.to_string(), data, retry_on: &[3, 5, 6] };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for level in [6, 7] {
+        config.cluster.level_max = level;
+        let broker = runtime.block_on(Broker::builder(config.clone()).start()).unwrap();
+        server.wait_for("cluster status", |status| status["members"][0]["level_max"] == level);
+        assert_eq!(api_level(), level - 1);
+        server.good("cluster upgrade --yes");
+        assert_eq!(api_level(), level);
+        runtime.block_on(broker.shutdown()).unwrap();
+    }
 }

@@ -23,7 +23,7 @@ export interface Target {
 
 export type Warn = (message: string) => void;
 
-/** That of version 0.6.0. A cluster of that version reports one less until its feature level is raised. */
+/** The oldest that is supported, that of version 0.6.0. A cluster reports one less until it has feature level 6. */
 const API_LEVEL = 6;
 export const HISTORY_DEFAULT = "1d";
 

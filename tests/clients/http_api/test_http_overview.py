@@ -69,7 +69,7 @@ def test_a_token_sees_only_its_own_topics_and_learns_its_scopes(secured):
         "expires_at": None,
         "tokens_required": True,
         "cluster": False,
-        "api_level": 6,
+        "api_level": 7,
         "manual_clock": False,
     }
     assert scoped.ok("GET", "/v1/whoami") == caller

@@ -178,7 +178,7 @@ def test_a_json_payload_is_stored_as_it_is_written(broker: Broker) -> None:
 
 def test_only_a_test_broker_has_a_manual_clock(broker: Broker, manual: Broker, tmp_path: Path) -> None:
     assert [Api(one).ok("GET", "/v1/whoami")["manual_clock"] for one in (broker, manual)] == [False, True]
-    assert Api(broker).ok("GET", "/v1/whoami")["api_level"] == 6
+    assert Api(broker).ok("GET", "/v1/whoami")["api_level"] == 7
     assert "--manual-clock" in Api(broker).refused(409, "POST", "/v1/clock/advance", {"by": "1s"})
     assert "TOPIC/SUBSCRIPTION" in Api(manual).refused(400, "POST", "/v1/clock/advance", {"until_ready": ["a"]})
     Api(manual).refused(404, "POST", "/v1/clock/advance", {"until_ready": ["a/b"]})

@@ -5,7 +5,7 @@ from ._http import Transport
 from ._messages import Fields
 
 API_LEVEL = 6
-"""That of version 0.6.0. A cluster of that version reports one less until its feature level is raised."""
+"""The oldest that is supported, that of version 0.6.0. A cluster reports one less until it has feature level 6."""
 
 
 def whoami(transport: Transport, timeout_s: float) -> Fields:

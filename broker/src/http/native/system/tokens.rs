@@ -10,8 +10,11 @@ use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, created, ok, page};
 use crate::service::admin::command::RevokeToken;
 
-/// Rises with each release in which requests gain fields or routes that a library may need.
-const API_LEVEL: u32 = 6;
+/// Rises with each release in which requests gain fields or routes. Those of a level also need the rules of the feature level
+/// with the same number, so a cluster reports it only once its upgrade is finished.
+const API_LEVEL: u32 = Level::Holds.number();
+/// The level of the fields and routes that are served at every feature level.
+const API_LEVEL_MIN: u32 = 5;
 
 pub(crate) async fn list(mut request: ApiRequest) -> Handled {
     let query::After { after } = request.query()?;
@@ -65,10 +68,11 @@ pub(crate) async fn whoami(request: ApiRequest) -> Handled {
     let caller = &request.caller;
     let context = &request.context;
     let limits = caller.limits().cloned().unwrap_or_default();
-    // The newest level also promises rules of the queue, which a cluster applies only once its upgrade is finished.
-    let is_upgraded = context.cluster.members().is_none() || {
-        let level = context.shard.inspect(|shard| shard.engine().has_level(Level::Failures));
-        level.await.unwrap_or(false)
+    let api_level = if context.cluster.members().is_some() {
+        let level = context.shard.inspect(|shard| shard.engine().level()).await;
+        level.map_or(API_LEVEL_MIN, |level| level.clamp(API_LEVEL_MIN, API_LEVEL))
+    } else {
+        API_LEVEL
     };
     ok(&Caller {
         token: caller.token.as_deref(),
@@ -76,7 +80,7 @@ pub(crate) async fn whoami(request: ApiRequest) -> Handled {
         expires_at: limits.expires_at.map(Time),
         tokens_required: context.config.tokens_required(),
         cluster: context.cluster.members().is_some(),
-        api_level: API_LEVEL - u32::from(!is_upgraded),
+        api_level,
         manual_clock: context.has_manual_clock,
     })
 }

@@ -41,7 +41,7 @@ use crate::observe::metrics::{self, BrokerMetrics, Sample};
 use crate::resources::disk::{Commits, DiskLevel, DiskMonitor};
 use crate::resources::memory::{MemoryBudget, resident_bytes};
 use crate::runner::thread::{ControlMessage, ShardHandle};
-use crate::shard::admin::status::{STATUS_ROWS_MAX, StatusScan};
+use crate::shard::admin::status::{STATUS_ROWS_MAX, StatusScan, last_whole_topic};
 use crate::start_error::StartError;
 use crate::status::cluster_state::{MemberHealth, Settings};
 use crate::status::copy_state::CopyState;
@@ -262,23 +262,30 @@ impl Health {
         let of_topics = problems::list(of_topics);
         samples.extend(of_topics.problems.iter().map(metrics::of_topic_problem));
         let is_truncated = status.topics.len().max(status.subscriptions.len()) >= STATUS_ROWS_MAX;
+        let last_whole = last_whole_topic(&status).unwrap_or_default().to_owned();
         let survey = self.survey(status.subscriptions, Tasks::All);
         let survey = tokio::time::timeout_at(deadline, survey).await;
         let (rows, tasks) = survey.ok().and_then(Result::ok).unwrap_or_default();
         // The subscriptions that have no series of their own still report their problems.
-        let of_all = match is_truncated {
-            true => tokio::time::timeout_at(deadline, self.all_problem_samples()).await.ok(),
+        let of_rest = match is_truncated {
+            true => {
+                let rest = self.problem_samples_after(&last_whole);
+                tokio::time::timeout_at(deadline, rest).await.ok().flatten()
+            }
             false => None,
         };
-        let of_listed = || rows.iter().flat_map(problem_samples).collect();
-        samples.extend(of_all.flatten().unwrap_or_else(of_listed));
+        let listed = rows.iter().filter(|row| of_rest.is_none() || row.view.topic <= last_whole);
+        samples.extend(listed.flat_map(problem_samples));
+        samples.extend(of_rest.into_iter().flatten());
         Some((samples, tasks))
     }
 
-    /// Returns a sample for each problem of every subscription and task, or `None` if the shard does not respond.
-    async fn all_problem_samples(&self) -> Option<Vec<Sample>> {
+    /// Returns a sample for each problem of the subscriptions and tasks in the topics after `topic`, or `None` if the shard
+    /// does not respond.
+    async fn problem_samples_after(&self, topic: &str) -> Option<Vec<Sample>> {
         let mut samples = Vec::new();
         let mut scan = self.scan(Tasks::WithProblems, SHARD_TIMEOUT);
+        scan.skip_through(topic);
         while let Some(page) = scan.next_page().await.ok()? {
             samples.extend(page.rows.iter().flat_map(problem_samples));
         }

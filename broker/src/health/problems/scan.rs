@@ -6,7 +6,7 @@ use std::mem::take;
 use std::time::Duration;
 
 use millpond_protocol::call::{TaskStatus, TokenLimits};
-use millpond_protocol::control::{SubscriptionView, TopicView};
+use millpond_protocol::control::{StatusView, SubscriptionView, TopicView};
 use millpond_queue::StatusRows;
 use tokio::time::timeout;
 
@@ -15,18 +15,21 @@ use crate::health::Health;
 use crate::outbound::push::Origins;
 use crate::runner::thread::Stopped;
 use crate::runner::view::ShardView;
+use crate::shard::admin::status::last_whole_topic;
 use crate::shard::admin::{lints, push};
 use crate::status::finding::Finding;
 
 pub(crate) struct Scan {
     health: Health,
+    /// The views of the first page, if a status has supplied them.
+    listed: Option<Views>,
     /// `None` after the last page.
     cursor: Option<Cursor>,
     limits: TokenLimits,
     tasks: Tasks,
     /// How long it waits for the shard at each step.
     patience: Duration,
-    /// The first few findings of each severity about the unclaimed messages. Set with the last page.
+    /// The first few findings of each severity about the unclaimed messages of the topics that it has read itself. Set with the last page.
     pub unclaimed: Vec<Finding>,
 }
 
@@ -69,12 +72,31 @@ impl Scan {
         };
         Self {
             health: health.clone(),
+            listed: None,
             cursor: Some(cursor),
             limits,
             tasks: Tasks::WithProblems,
             patience: Duration::MAX,
             unclaimed: Vec::new(),
         }
+    }
+
+    /// Makes a new scan leave out `topic` and the topics before it, with their subscriptions.
+    pub fn skip_through(&mut self, topic: &str) {
+        if let Some(cursor) = &mut self.cursor {
+            cursor.rows.skip_through(topic);
+        }
+    }
+
+    /// Makes a new scan begin with the rows of a status for the same token, so that the shard does not build them again.
+    pub fn reuse(&mut self, status: &StatusView) {
+        let Some(last) = last_whole_topic(status) else {
+            return;
+        };
+        let topics = status.topics.iter().filter(|it| it.name.as_str() <= last);
+        let subscriptions = status.subscriptions.iter().filter(|it| it.topic.as_str() <= last);
+        self.listed = Some((topics.cloned().collect(), subscriptions.cloned().collect()));
+        self.skip_through(last);
     }
 
     /// Returns the next page, or `None` after the last. There is always at least one.
@@ -105,6 +127,9 @@ impl Scan {
     }
 
     async fn next_views(&mut self) -> Result<Option<Views>, Stopped> {
+        if let Some(views) = self.listed.take() {
+            return Ok(Some(views));
+        }
         let Some(mut cursor) = self.cursor.take() else {
             return Ok(None);
         };
@@ -134,5 +159,54 @@ impl Cursor {
         }
         lints::find_unclaimed(queue, &topics, now, &mut self.unclaimed);
         (topics, subscriptions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millpond_protocol::{StartAt, SubscriptionConfig, TopicConfig};
+
+    use super::*;
+    use crate::EmbeddedBroker;
+    use crate::shard::admin::status::STATUS_ROWS_MAX;
+
+    async fn names_after(health: &Health, status: &StatusView) -> Vec<String> {
+        let mut scan = health.scan(Tasks::WithProblems, Duration::MAX);
+        scan.reuse(status);
+        let mut names = Vec::new();
+        while let Some((topics, views)) = scan.next_views().await.unwrap() {
+            names.extend(topics.into_iter().map(|it| it.name).filter(|name| name.len() == 1));
+            names.extend(views.iter().map(|it| format!("{}/{}", it.topic, it.name)));
+        }
+        names.sort();
+        names
+    }
+
+    #[tokio::test]
+    async fn a_scan_reads_only_the_topics_that_a_status_does_not_have_whole() {
+        let embedded = EmbeddedBroker::start().await.unwrap();
+        let client = embedded.client().await.unwrap();
+        for topic in ["a", "b", "c"] {
+            client.create_topic(topic, TopicConfig::default()).await.unwrap();
+            for name in ["x", "y"] {
+                let config = SubscriptionConfig::default();
+                client.create_subscription(topic, name, config, StartAt::Earliest).await.unwrap();
+            }
+        }
+        let health = &embedded.broker().context().health;
+        let mut status = client.status().await.unwrap();
+        // Only a row that comes from the status can have this name.
+        status.subscriptions[0].name = "listed".to_owned();
+        let all = ["a", "a/listed", "a/y", "b", "b/x", "b/y", "c", "c/x", "c/y"];
+        assert_eq!(names_after(health, &status).await, all);
+
+        // The list is full after b/x.
+        let padding = vec![status.subscriptions[0].clone(); STATUS_ROWS_MAX - 3];
+        status.subscriptions.splice(0..0, padding);
+        status.subscriptions.truncate(STATUS_ROWS_MAX);
+        let mut names = names_after(health, &status).await;
+        names.drain(1..=STATUS_ROWS_MAX - 3);
+        assert_eq!(names, all);
+        embedded.shutdown().await.unwrap();
     }
 }

@@ -57,7 +57,8 @@ pub(crate) async fn overview(
     let Reply { value: status, effects, permit } =
         admin::run(context, caller, ShowStatus {}).await?;
     let limits = caller.limits().cloned().unwrap_or_default();
-    let scan = context.health.scan_for(limits.clone(), context.push_origins.clone());
+    let mut scan = context.health.scan_for(limits.clone(), context.push_origins.clone());
+    scan.reuse(&status);
     let topic_problems = context.health.topic_problems(&limits).await;
     let topic_problems = topic_problems.map_err(|_| stopped())?;
     let orphans = context.shard.inspect(move |shard| {

@@ -111,6 +111,14 @@ impl StatusScan {
     }
 }
 
+/// Returns the last topic up to which a status lists every topic and subscription.
+pub(crate) fn last_whole_topic(status: &StatusView) -> Option<&str> {
+    // A full list may end among the subscriptions of one topic.
+    let cut = status.subscriptions.get(STATUS_ROWS_MAX - 1);
+    let whole = status.topics.iter().rfind(|topic| cut.is_none_or(|cut| topic.name < cut.topic));
+    whole.map(|topic| topic.name.as_str())
+}
+
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns the shard's part of the status. The caller fills in uptime, connections, memory and disk.
     pub fn status(&self) -> StatusView {

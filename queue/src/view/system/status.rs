@@ -49,6 +49,11 @@ impl StatusRows {
             subscription_budget: ScanBudget::default(),
         }
     }
+
+    /// Leaves out `topic` and the topics before it, with their subscriptions.
+    pub fn skip_through(&mut self, topic: &str) {
+        self.last = Some(topic.into());
+    }
 }
 
 impl Queue {

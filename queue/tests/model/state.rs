@@ -46,6 +46,8 @@ pub struct Model {
     pub suspects_acked: BTreeMap<SubscriptionId, usize>,
     /// The time at which each lease was proposed.
     pub proposed_at: BTreeMap<(SessionId, LeaseName), Timestamp>,
+    /// The offsets of those leases in each subscription.
+    pub proposed_offsets: BTreeSet<(SubscriptionId, u64)>,
     /// The waiting retries, as (due time, offset), that a later one has overtaken, and when that first happened.
     pub overtaken: BTreeMap<(SubscriptionId, (Timestamp, u64)), Timestamp>,
     /// The ID of every lease that has become durable.

@@ -88,7 +88,7 @@ impl Model {
         // A new message whose lease was refused returns when the next lease of a later message is applied.
         let is_passed = |at: u64| {
             sub.items[at as usize].leases.is_empty()
-                && self.proposed_at.keys().any(|(_, lease)| lease.offset.0 == at)
+                && self.proposed_offsets.contains(&(sub.id, at))
                 && proposed.iter().any(|lease| lease.offset.0 > at)
         };
         let surely = |at: &u64| {

@@ -130,6 +130,7 @@ impl Model {
             return;
         }
         self.proposed_at.insert((to, name(at, run.delivery)), now);
+        self.proposed_offsets.insert((id, at));
         if isolated == Some(true) {
             self.isolated.insert((id, at, run.delivery));
         }

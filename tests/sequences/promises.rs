@@ -72,6 +72,7 @@ async fn restore_settings(user: &mut User) -> Result<()> {
 }
 
 async fn check_with_push(user: &mut User) -> Result<bool> {
+    push::allow_runs_of_failures(user).await?;
     if user.plan.has(Feature::Breaker) {
         the_breaker_opens_for_a_failing_receiver_and_probes_it(user).await?;
     } else if user.plan.subscription["order_by_key"] == true {

@@ -27,6 +27,8 @@ pub const PUSHER: &str = "push";
 const PASSING: [&str; 4] = ["no_consumer", "no_credit", "queued", "unsorted"];
 /// A status with which the receiver never responds.
 const UNSENT_STATUS: u32 = 502;
+/// With the default breaker codes, one more failure without a success would begin an outage.
+const FAILURES_MAX: usize = 2;
 /// The length of a push's lease under a manual clock.
 const LEASE_S: u64 = 12 * 3_600;
 
@@ -37,6 +39,8 @@ pub struct Webhook {
     held: Option<Call>,
     /// The messages whose lease the broker had no time to give back before it stopped.
     pub orphans: Vec<u64>,
+    /// While the subscription has the default breaker codes, the key of each failure since that key's last success.
+    failed_keys: Option<Vec<Value>>,
 }
 
 /// Chooses the outcome of a push from its message.
@@ -44,18 +48,30 @@ pub type Choice<'a> = &'a mut dyn FnMut(&Value) -> Outcome;
 
 /// Gives the subscription its URL, before it has a message.
 pub async fn set_up(user: &mut User) -> Result<()> {
+    let planned = &user.plan.subscription;
+    let failed_keys = planned["breaker_codes"].is_null().then(Vec::new);
+    // The pusher may see concurrent responses in any order, so the receiver could not tell which failures are a run.
+    let is_concurrent = planned["push_concurrency"] != 1;
     user.webhook = Some(Webhook {
         calls: user.api.shared.receiver.calls_of(&user.topic_name),
         held: None,
         orphans: Vec::new(),
+        failed_keys,
     });
-    let mut settings = json!({"push_url": user.api.shared.receiver.origin});
-    // With the default codes, the pusher would excuse a run of failures as an outage, which the book does not follow.
-    if user.plan.subscription["breaker_codes"].is_null() {
-        settings["breaker_codes"] = json!([UNSENT_STATUS]);
+    configure(user, json!({"push_url": user.api.shared.receiver.origin})).await?;
+    if is_concurrent {
+        allow_runs_of_failures(user).await?;
     }
-    configure(user, settings).await?;
     pause(user).await
+}
+
+/// Replaces the default breaker codes. With those, the pusher excuses a run of failures as an outage, which the book does not
+/// follow, so the receiver rejects the message that would complete one.
+pub async fn allow_runs_of_failures(user: &mut User) -> Result<()> {
+    if webhook(user).failed_keys.take().is_some() {
+        configure(user, json!({"breaker_codes": [UNSENT_STATUS]})).await?;
+    }
+    Ok(())
 }
 
 /// Lets the broker push until it has no more or `count` have arrived. Returns the offsets in the order of their arrival.
@@ -252,7 +268,18 @@ async fn awaited(user: &User, until: Until) -> Result<Option<String>> {
 /// Books the outcome of a request, sends its response, and returns its offset.
 fn respond(user: &mut User, call: Call, choose: Choice<'_>) -> Result<u64> {
     let offset = call.offset;
-    let (outcome, status) = match choose(user.book.message(offset)) {
+    let message = user.book.message(offset);
+    let key = message["key"].clone();
+    let mut chosen = choose(message);
+    if let Some(failed_keys) = &mut webhook(user).failed_keys {
+        match chosen {
+            Outcome::Ack => failed_keys.retain(|failed| *failed != key),
+            Outcome::Reject => {}
+            _ if failed_keys.len() == FAILURES_MAX => chosen = Outcome::Reject,
+            _ => failed_keys.push(key),
+        }
+    }
+    let (outcome, status) = match chosen {
         Outcome::Ack => (Outcome::Ack, 200),
         Outcome::Nack | Outcome::Outage | Outcome::Postpone => (Outcome::Nack, OUTAGE_CODE),
         Outcome::Reject => (Outcome::Reject, REJECT_CODE),

@@ -118,6 +118,28 @@ async fn a_result_that_a_blocked_thread_has_delayed_still_counts() {
     worker.join().await;
 }
 
+#[tokio::test]
+async fn the_abort_timeout_limits_a_stop_with_blocking_work_which_costs_no_attempt() {
+    let (_broker, client) = start().await;
+    let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
+    let tasks = Tasks::new(started).handle(|job: TaskJob<Render>, started| async move {
+        let (go_on, wait) = std::sync::mpsc::channel::<()>();
+        let work = job.spawn_blocking(move || _ = wait.recv());
+        started.send(go_on).unwrap();
+        work.await.unwrap();
+    });
+    let worker = client.task_worker(tasks).drain_timeout(Duration::ZERO).abort_timeout(SECOND / 10);
+    let worker = worker.start().await.unwrap();
+    let render = client.send(&Render).await.unwrap();
+    let _go_on = starts.recv().await.unwrap();
+
+    let stats = tokio::time::timeout(TIMEOUT, worker.stop()).await.unwrap().unwrap();
+    assert_eq!(stats.released, 1);
+    let status = render.status().await.unwrap();
+    assert!(matches!(status.state, JobPhase::Ready | JobPhase::Delayed));
+    assert_eq!(status.failures, 0);
+}
+
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum Ending {
     Return,

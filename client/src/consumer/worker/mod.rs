@@ -210,6 +210,12 @@ impl OpenWorker {
                 stats.released += running.tasks() as u64;
             }
         }
+        if let jobs @ 1.. = shared.releases.len() {
+            tracing::warn!(
+                jobs,
+                "the stop waits for blocking work, so that its jobs do not start again beside it; abort_timeout limits this wait"
+            );
+        }
         shared.releases.close();
         shared.releases.wait().await;
         subscription.close().await;

@@ -184,6 +184,9 @@ pub struct RunningWorker {
 impl RunningWorker {
     /// Takes no more jobs, waits up to the drain timeout for the running ones, and returns the worker's counts.
     ///
+    /// Blocking work cannot be stopped, so this waits for it too, within the [abort timeout](TaskWorkerBuilder::abort_timeout).
+    /// Long work should return early once [`is_draining`](crate::TaskJob::is_draining) is true.
+    ///
     /// # Errors
     /// Returns the error with which the worker has ended by itself, as when a queue was deleted.
     pub async fn stop(self) -> Result<WorkerStats, Error> {

@@ -101,6 +101,20 @@ test("a shared wait outlasts a lost response, and ends its poll when no job is l
   await until(() => polls === 0 && proxy.bodies(STATES).at(-1).messages.length === 0);
 });
 
+test("senders that each await their sends go on sharing one request, so none waits for another's", async (t) => {
+  const { broker, app } = await setUp(t);
+  const proxy = await startProxy(t, broker);
+  await app.task("echo").send({});
+  const echo = broker.app({ api: proxy.api }).task("echo");
+  await Promise.all(
+    range(64).map(async () => {
+      for (const n of range(5)) await echo.send({ n });
+    }),
+  );
+  const sizes = proxy.bodies("POST /v1/topics/tasks/messages/batch").map((batch) => batch.length);
+  assert.deepEqual(sizes, Array(5).fill(64));
+});
+
 /** @type {Record<string, Rule>} */
 const FIRST_SHARED_PUBLISH = {
   succeeds: (_, forward) => forward(),

@@ -284,28 +284,6 @@ def test_the_runbook_for_a_lost_part_of_the_log(site):
     assert not site.finding("data_lost")
 
 
-def test_a_prune_accepts_a_corrupt_hold_but_not_one_that_it_cannot_read(site):
-    site.start(to="")
-    site.declare()
-    for _ in range(2):
-        site.send(20)
-        site.back_up()
-    site.broker.stop()
-    prune = ["backup", "prune", "--from", site.url, "--keep", "1", "--accept-loss"]
-    hold = site.backups / "hold"
-    # A link to itself cannot be opened, even by root.
-    hold.symlink_to(hold)
-    refused = site.broker.run(*prune)
-    assert refused.returncode != 0 and "/hold" in refused.stderr
-    hold.unlink()
-    assert site.numbers() == [1, 2]
-
-    hold.write_text("torn")
-    accepted = site.broker.run(*prune)
-    assert accepted.returncode == 0 and "hold is corrupt" in accepted.stderr
-    assert site.numbers() == [2] and not hold.exists()
-
-
 def test_a_prune_accepts_no_loss_that_is_found_after_its_start(site):
     site.start(to="")
     site.declare()

@@ -195,6 +195,8 @@ def test_results_outlast_the_history_of_their_queue(shop: Shop) -> None:
     shop.lease("albums")
     assert [it["result"] for it in shop.parts(follow_up, results="true")["parts"]] == ["early", "late"]
     shop.ok("POST", "/v1/topics/photos/purge")
+    # A later step of the broker erases the group's copies.
+    wait_until(lambda: all(it["result"] is None for it in shop.parts(follow_up, results="true")["parts"]))
     gone = shop.parts(follow_up, results="true")["parts"]
     assert [(it["state"], it["result"], bool(it["result_error"])) for it in gone] == [("succeeded", None, True)] * 2
 

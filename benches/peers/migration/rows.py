@@ -12,7 +12,7 @@ NOT_RUN = ["delay_on_commit", "Flower", "Pro's group, with limit and concurrency
 
 def untested() -> list[str]:
     missing, source = [], ""
-    page = (HERE / "../../../docs/use/celery-and-bullmq.md").read_text()
+    page = (HERE / "../../../sdk/MIGRATING.md").read_text()
     for cell in re.findall(r"^\| (.+?) \|", page, re.MULTILINE):
         name = cell.replace("`", "")
         if name in TESTS:
@@ -23,4 +23,4 @@ def untested() -> list[str]:
 
 
 if __name__ == "__main__" and (names := untested()):
-    sys.exit(f"these rows of docs/use/celery-and-bullmq.md have no test in benches/peers/migration: {names}")
+    sys.exit(f"these rows of sdk/MIGRATING.md have no test in benches/peers/migration: {names}")

@@ -276,7 +276,7 @@ def test_the_fixtures_serve_every_cluster_and_refuse_what_production_would(reque
 
 @pytest.mark.parametrize(("language", "command"), [("python", ["-c"]), ("js", ["--input-type=module", "--eval"])])
 def test_the_guides_example_sends_to_its_second_cluster(broker, language, command):
-    [source] = blocks("docs/use/several-clusters.md", language)
+    [source] = blocks("sdk/CLUSTERS.md", language)
     program = sys.executable if language == "python" else "node"
     env = os.environ | {"MILLPOND_API": "http://127.0.0.1:1", "MILLPOND_CLUSTER_BULK_API": broker.url}
     subprocess.run([program, *command, source], env=env, cwd=SCENARIOS, check=True)

@@ -67,7 +67,7 @@ def test_the_node_tests_pass():
 def test_the_guides_examples_run_with_a_token_for_the_queue(secured, language):
     command = [sys.executable, "-c"] if language == "python" else ["node", "--input-type=module", "--eval"]
     admin_page = blocks("docs/use/manage-jobs.md", language)[-1]
-    eager = blocks("docs/use/python.md" if language == "python" else "docs/use/typescript.md", language)[-1]
+    [eager] = blocks("sdk/REFERENCE.md", language)
     env = environment(secured) | {"MILLPOND_TOKEN": token(secured, "admin")}
     assert output(*command, admin_page, **env).endswith("} delayed\n")
     queue = millpond.App(secured.url, token=secured.token).queue("tasks")

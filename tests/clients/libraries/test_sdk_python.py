@@ -463,8 +463,7 @@ def test_a_type_checker_catches_mistakes(tmp_path):
 
 
 def test_the_pages_show_the_example_files():
-    # The last block is the example of eager mode, which is run from the page.
-    *shown, _ = blocks("docs/use/python.md", "python")
+    shown = blocks("docs/use/python.md", "python")
     shown += blocks("docs/use/library-topics.md", "python") + blocks("sdk/python/REFERENCE.md", "python")
     names = ["mail", "signup", "test_mail", "shop", "checkout", "test_shop", "tracing"]
     assert shown == [(GUIDE_EXAMPLES / f"{name}.py").read_text() for name in names]

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use millpond_broker::shard::planted as shard;
+use millpond_broker::shard::{Overlap, planted as shard};
 use millpond_queue::{TaskBug, planted as core};
 use millpond_wal::planted as log;
 
@@ -45,6 +45,11 @@ const BUGS: &[(Bug, &[Invariant])] = &[
     (Bug::Log(log::Bug::SnapshotWithoutDirectory), &[I1]),
     (Bug::Log(log::Bug::CleaningDropsLive), &[I1]),
     (Bug::Log(log::Bug::TrustDamagedDirectory), &[I1]),
+    (Bug::Log(log::Bug::DurableOutOfOrder), &[I1]),
+    (Bug::Log(log::Bug::InFlightConfirmed), &[I1]),
+    (Bug::Log(log::Bug::FailureAmongOthersIgnored), &[I1, I9]),
+    (Bug::Log(log::Bug::ZerosOverEntries), &[I1]),
+    (Bug::Shard(shard::Bug::HintIgnoresInFlight), &[I1]),
     (Bug::Core(core::Bug::OffsetOffByOne), &[I3]),
     (Bug::Core(core::Bug::DuplicateAppended), &[I3]),
     (Bug::Core(core::Bug::SequenceGapAccepted), &[I3]),
@@ -150,6 +155,15 @@ impl Bug {
         use shard::Bug::*;
         match self {
             Self::Core(DeadlineNotInSnapshot) => |plan| plan.has_long_leases,
+            Self::Log(
+                log::Bug::DurableOutOfOrder
+                | log::Bug::InFlightConfirmed
+                | log::Bug::FailureAmongOthersIgnored
+                | log::Bug::ZerosOverEntries,
+            )
+            | Self::Shard(HintIgnoresInFlight) => {
+                |plan| plan.tasks.is_none() && plan.overlap() != Overlap::Never
+            }
             Self::Core(
                 ClaimIgnored | ClaimInGroupIgnored | StepAfterFinish | ExtendedLeaseTimesOut,
             )

@@ -7,6 +7,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use millpond_broker::shard::Overlap;
+
 use crate::plan::{Plan, Topology};
 use crate::rng::Rng;
 use crate::shrink::{Replay, shrink};
@@ -55,6 +57,7 @@ fn worlds_with(counter: &str) -> Wanted {
         "keys_unblocked" => |plan| plan.lanes.is_some(),
         "moves" => |plan| plan.is_sqs_queue,
         "task_nights_across_upgrade" | "task_clocks_stopped_by_release" => LASTING,
+        name if name.starts_with("overlap_") => |plan| plan.overlap() != Overlap::Never,
         name if name.starts_with("task_") => TASKS,
         _ => ANY,
     }

@@ -1,8 +1,8 @@
 //! The configuration of one world, drawn from the seed before it starts: topics, subscriptions, clients, fault rates,
 //! delays and log options.
 
-use millpond_broker::shard::ShardOptions;
 use millpond_broker::shard::io::Target;
+use millpond_broker::shard::{Overlap, ShardOptions};
 use millpond_protocol::policy::{Backoff, Jitter, OnLimit};
 use millpond_protocol::{SubscriptionConfig, SubscriptionMode, TopicConfig};
 use millpond_queue::LeaseKind;
@@ -176,6 +176,16 @@ impl Plan {
         (self.is_sqs_queue, self.has_operator, self.has_schedules) = Default::default();
         self.has_visitor = false;
         self.faults.admin_permille = 0;
+    }
+
+    /// Returns when commits overlap, which they do in a quarter of the single brokers. The store's ID chooses those, so that
+    /// no other draw changes.
+    pub fn overlap(&self) -> Overlap {
+        let id = self.log.log.fresh_store_id;
+        match self.cluster.is_none() && id[2].is_multiple_of(4) {
+            true => Overlap::Always { spacing_us: u64::from(id[3] % 4) * 50 },
+            false => Overlap::Never,
+        }
     }
 
     /// Returns the number of clients: the administrator and all others.

@@ -169,6 +169,19 @@ counts! {
 }
 
 counts! {
+    /// The events that happen only where commits overlap.
+    OverlapCounts {
+        /// Writes that began before an earlier one had reached the disk.
+        writes_beside_others,
+        /// Writes that reached the disk after a later one.
+        writes_overtaken,
+        failures_among_others,
+        /// Stops that lost a write although a later one was on the disk.
+        stops_with_gap,
+    }
+}
+
+counts! {
     /// The events that happen only in cluster worlds.
     ClusterCounts {
         /// Clusters that were founded on a single broker's messages.
@@ -247,6 +260,7 @@ impl AddAssign for Faults {
 pub struct Stats {
     pub counts: Counts,
     pub tasks: TaskCounts,
+    pub overlap: OverlapCounts,
     pub cluster: ClusterCounts,
     pub faults: Faults,
     /// The subset of `faults` that hit while the broker was down or recovering.
@@ -262,6 +276,7 @@ impl AddAssign for Stats {
     fn add_assign(&mut self, other: Self) {
         self.counts += other.counts;
         self.tasks += other.tasks;
+        self.overlap += other.overlap;
         self.cluster += other.cluster;
         self.faults += other.faults;
         self.while_recovering += other.while_recovering;
@@ -318,7 +333,10 @@ impl Stats {
         let plain = self.counts.all().map(|(name, n)| (name.to_owned(), n));
         let plain = plain.chain(self.tasks.all().map(|(name, n)| (format!("task_{name}"), n)));
         match topology {
-            Topology::Single => plain.chain(self.all_faults()).collect(),
+            Topology::Single => {
+                let overlap = self.overlap.all().map(|(name, n)| (format!("overlap_{name}"), n));
+                plain.chain(overlap).chain(self.all_faults()).collect()
+            }
             Topology::Cluster => {
                 let all = plain.chain(self.cluster.all().map(|(name, n)| (name.to_owned(), n)));
                 all.map(|(name, n)| (format!("cluster_{name}"), n)).collect()

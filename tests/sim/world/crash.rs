@@ -23,7 +23,7 @@ const ERASE_WITHIN_MS: u64 = 10_000;
 pub(super) enum Abort {
     Fatal(Fatal),
     Power,
-    /// A check of the cluster has failed, and the history says which.
+    /// A check has failed, and the history says which.
     Violation,
 }
 
@@ -201,6 +201,7 @@ impl World {
         }
         self.machine.process += 1;
         self.machine.inbox.clear();
+        self.drop_writes();
         self.interrupt_admin();
         self.machine.calls.clear();
         self.machine.edits.clear();
@@ -298,6 +299,7 @@ impl World {
         if self.plan.log.log.fresh_store_id[1].is_multiple_of(4) {
             shard.erase_within(ERASE_WITHIN_MS);
         }
+        shard.set_overlap(self.plan.overlap());
         self.machine.anchor = Some(shard.anchor().to_vec());
         let was_at_risk = std::mem::take(&mut self.machine.was_at_risk);
         self.stats.recovered(recovered, was_at_risk);
@@ -369,7 +371,7 @@ impl World {
         }
         self.machine.disk.free();
         if let Some(mut shard) = self.machine.shard.take() {
-            if self.rng.percent(50) {
+            if self.rng.percent(50) && self.await_writes(&mut shard).is_ok() {
                 self.flush(&mut shard);
                 self.close_shard(shard);
             }

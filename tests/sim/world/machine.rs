@@ -8,6 +8,7 @@ use millpond_broker::shard::io::{Outbox, StreamId};
 use millpond_wal::sim::Failure;
 
 use super::InboxEntry;
+use super::overlap::{FinishedWrite, QueuedWrite};
 use crate::disk::Disk;
 use crate::edits::OpenEdit;
 use crate::history::Admin;
@@ -27,6 +28,9 @@ pub struct Machine {
     pub process: u64,
     pub inbox: VecDeque<InboxEntry>,
     pub out: Outbox<Disk>,
+    /// In the order in which they were started.
+    pub queued_writes: Vec<QueuedWrite>,
+    pub finished_writes: Vec<FinishedWrite>,
     pub next_round: Option<u64>,
     /// A power loss since the last successful startup hit unsynced data.
     pub was_at_risk: bool,
@@ -58,6 +62,8 @@ impl Machine {
             process: 0,
             inbox: VecDeque::new(),
             out: Outbox::default(),
+            queued_writes: Vec::new(),
+            finished_writes: Vec::new(),
             next_round: None,
             was_at_risk: false,
             job_failure: None,

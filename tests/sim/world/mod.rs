@@ -5,12 +5,14 @@
 //! same steps in the same order, so responses leave at the same points as in production.
 //!
 //! Faults are injected for `Plan::chaos_us`. After that, the world must drain before a deadline. Fault injection and
-//! restarts are in `world/crash.rs`, the drain phase in `world/drain.rs`, and clusters in `world/cluster/`.
+//! restarts are in `world/crash.rs`, the drain phase in `world/drain.rs`, overlapping commits in `world/overlap.rs`,
+//! and clusters in `world/cluster/`.
 
 mod cluster;
 mod crash;
 mod drain;
 mod machine;
+mod overlap;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -156,6 +158,8 @@ enum Scheduled {
     JobRuns(u64, WorkItem<Disk>),
     /// Holds the process number, whether a sync failed during the job, and the result.
     JobDone(u64, bool, WorkResult<Disk>),
+    /// The write with this number reaches the disk.
+    WriteRuns(u64),
     Crash,
     DiskError,
     ClockJump,
@@ -394,6 +398,7 @@ impl World {
                 self.schedule_round();
             }
             Scheduled::JobRuns(..) | Scheduled::JobDone(..) => {}
+            Scheduled::WriteRuns(id) => self.run_scheduled_write(id),
             Scheduled::Crash => {
                 if !self.is_draining {
                     self.schedule_crash();
@@ -539,6 +544,7 @@ impl World {
 
     fn try_round(&mut self, shard: &mut SimShard) -> Result<(), Abort> {
         shard.detect_stall();
+        self.receive_writes(shard)?;
         // Drain the inbox into the open commit group.
         while let Some(message) = self.machine.inbox.pop_front() {
             match message {
@@ -560,7 +566,14 @@ impl World {
         // Send deliveries that need not wait for the sync, then append, sync and apply the group.
         shard.dispatch_before_commit(&mut self.machine.out);
         self.flush(shard);
+        if shard.must_wait_for_writes() {
+            self.await_writes(shard)?;
+            if !shard.is_group_full() {
+                return Ok(());
+            }
+        }
         shard.commit_group_if_due(&mut self.machine.out)?;
+        self.start_writes();
         shard.detect_stall();
         self.is_powered()?;
         let is_committed = !self.machine.out.commits.is_empty();

@@ -4,7 +4,7 @@
 //!
 //! The log stores opaque bytes and knows nothing of messages or async runtimes. One thread owns the [`Log`] and writes
 //! inline. Other threads read through a [`LogReader`], or run the jobs that the log creates for sealing, snapshots,
-//! preallocation, compaction and deletion.
+//! preallocation, compaction and deletion. On a slow disk they can also [write entries](Log::begin_append).
 //!
 //! # Example
 //!
@@ -91,6 +91,7 @@ pub use log::{
     ReplayEntry, ReplayError, ReplayRecord, Replayed, RowSink, SegmentInfo, Stage,
 };
 pub use log::{Capture, CaptureJob, CapturedBytes, CapturedPart, Export, Import, preview};
+pub use log::{ENTRIES_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX, WriteDone, WriteJob};
 pub use manifest::ReplicaState;
 pub use manifest::durable_index::DurableIndexJob;
 pub use options::Options;

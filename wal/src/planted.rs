@@ -31,6 +31,14 @@ pub enum Bug {
     ReclaimUnpurged,
     /// An entry confirms the earlier entries of its own write.
     WriteConfirmsItself,
+    /// An entry in flight counts as durable once a later one has been written.
+    DurableOutOfOrder,
+    /// An entry confirms those that are still in flight.
+    InFlightConfirmed,
+    /// A failed write counts as a good one while other entries are in flight.
+    FailureAmongOthersIgnored,
+    /// Entries are placed in blocks to which zeros are being written.
+    ZerosOverEntries,
 }
 
 #[cfg(feature = "planted")]

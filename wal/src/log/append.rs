@@ -6,6 +6,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::overlap::InFlight;
 use super::{Log, PENDING_SEALS_MAX};
 use crate::error::LogError;
 use crate::format::entry::{EntryHeader, EntryKind, LogIndex};
@@ -29,8 +30,9 @@ pub(super) struct Active<F> {
     pub file: Arc<F>,
     /// The size at which the next segment starts. Only a segment's first entry may exceed it.
     pub bytes_max: u64,
-    /// The file position of the next entry.
+    /// The file position after the durable entries.
     pub end: u64,
+    pub in_flight: InFlight<F>,
     pub prezeroer: Prezeroer,
     pub entries: u64,
     pub records: u64,
@@ -68,14 +70,7 @@ impl<S: Storage> Log<S> {
     /// written, and the group is dropped.
     pub fn append_durable(&mut self, group: Group) -> Result<Appended, LogError> {
         self.check_writable()?;
-        if group.is_empty() {
-            return Err(LogError::EmptyGroup);
-        }
-        let bytes = group.bytes();
-        let max = self.options.entry_bytes_max;
-        if bytes > max {
-            return Err(LogError::GroupTooLarge { bytes, max });
-        }
+        self.check_group(&group)?;
         let appended = self.append(EntryKind::Normal, group)?;
         self.last_normal = appended.index;
         Ok(appended)
@@ -110,6 +105,18 @@ impl<S: Storage> Log<S> {
             if all_applied {
                 self.applied = appended.index;
             }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_group(&self, group: &Group) -> Result<(), LogError> {
+        if group.is_empty() {
+            return Err(LogError::EmptyGroup);
+        }
+        let bytes = group.bytes();
+        let max = self.options.entry_bytes_max;
+        if bytes > max {
+            return Err(LogError::GroupTooLarge { bytes, max });
         }
         Ok(())
     }
@@ -181,6 +188,7 @@ impl<S: Storage> Log<S> {
         disk_bytes: u64,
         records: u64,
     ) -> Result<(), LogError> {
+        assert!(!self.has_writes_in_flight(), "an inline write waits for those in flight");
         if let Some(active) = &self.active
             && active.entries > 0
             && !active.has_capacity(disk_bytes, 1, records)
@@ -215,6 +223,7 @@ impl<S: Storage> Log<S> {
     }
 
     pub(super) fn finish_active(&mut self) {
+        assert!(!self.has_writes_in_flight(), "a segment ends after its writes");
         if self.active.as_ref().is_some_and(|active| active.entries == 0) {
             return;
         }
@@ -287,6 +296,7 @@ impl<S: Storage> Log<S> {
             file,
             bytes_max,
             end: ENTRIES_START,
+            in_flight: InFlight::default(),
             prezeroer: Prezeroer::new(ENTRIES_START, bytes_max),
             entries: 0,
             records: 0,
@@ -330,7 +340,7 @@ impl<S: Storage> Log<S> {
 }
 
 impl<F> Active<F> {
-    fn add_entry(&mut self, header: &EntryHeader, crc: u32) {
+    pub fn add_entry(&mut self, header: &EntryHeader, crc: u32) {
         let Body::Open { open_index, .. } = &self.segment.body else {
             unreachable!("the active segment is open");
         };

@@ -1,8 +1,8 @@
 //! The [`Log`]: its state, and the operations that change it.
 //!
 //! One thread owns the log and writes inline. When `append_durable` returns, the entry is durable
-//! and visible to readers. Each child module, such as `open`, `replay` or `append`, adds one group
-//! of methods.
+//! and visible to readers. `overlap` can instead leave a few writes to other threads. Each
+//! child module, such as `open`, `replay` or `append`, adds one group of methods.
 //!
 //! Invariants:
 //! - `removed < snapshot <= sealed <= applied <= durable`, and `confirmed <= durable`.
@@ -17,6 +17,7 @@ mod erasure;
 mod info;
 mod losses;
 mod open;
+mod overlap;
 mod pack;
 mod reclaim;
 mod replay;
@@ -37,6 +38,7 @@ pub use self::copy::{Export, Import};
 pub use self::info::{LogStats, SegmentInfo, Stage};
 use self::open::StartupWrites;
 pub use self::open::{Opened, ReplayBase};
+pub use self::overlap::{ENTRIES_IN_FLIGHT_MAX, WRITES_IN_FLIGHT_MAX, WriteDone, WriteJob};
 pub use self::replay::{
     LostEntries, ReplayEnd, ReplayEntry, ReplayError, ReplayRecord, Replayed, preview,
 };

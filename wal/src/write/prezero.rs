@@ -6,10 +6,15 @@
 //! cover the next few entries. This happens only after a run of small entries. A large entry soon reaches unwritten
 //! blocks again, so there the zeros would cost more than they save.
 //!
+//! Writes that overlap may reach the disk in any order, so an extended one could erase its successors. Their zeros get a
+//! write of their own instead, some entries ahead.
+//!
 //! Invariant: `end of entries <= end of written blocks <= end of file`.
 
 use std::io;
+use std::ops::Range;
 
+use crate::planted::{self, Bug};
 use crate::storage::buffer::BufferPool;
 use crate::storage::{BLOCK_BYTES, StorageFile};
 
@@ -49,14 +54,41 @@ impl Prezeroer {
         file.write_durable_at(at, &with_zeros)
     }
 
+    /// Records that an entry is being written.
+    pub fn note_entry(&mut self, at: u64, entry_bytes: usize) {
+        self.small_run =
+            if entry_bytes <= SMALL_ENTRY_BYTES_MAX { self.small_run.saturating_add(1) } else { 0 };
+        self.until = self.until.max(at + entry_bytes as u64);
+    }
+
+    /// Returns the blocks to fill with a separate write, if the entry that was noted last is near the end of the written
+    /// ones, and records them as written. They leave room for the entries that are placed during that write.
+    pub fn plan_zeros(&mut self, at: u64, entry_bytes: usize) -> Option<Range<u64>> {
+        let end = at + entry_bytes as u64;
+        let room = (entry_bytes * ENTRIES_AHEAD) as u64;
+        if self.small_run <= SMALL_RUN_MIN || self.until >= end + 2 * room {
+            return None;
+        }
+        let start = match planted::is(Bug::ZerosOverEntries) {
+            true => end,
+            false => self.until.max(end + room),
+        };
+        let stop = self.file_bytes.min(start + 2 * room);
+        if start >= stop {
+            return None;
+        }
+        self.until = self.until.max(stop);
+        Some(start..stop)
+    }
+
     /// Returns how many bytes to write for this entry, including any zeros, and records them as written.
     fn plan_write(&mut self, at: u64, entry_bytes: usize) -> usize {
         let end = at + entry_bytes as u64;
         let ahead = (at + (entry_bytes * ENTRIES_AHEAD) as u64).min(self.file_bytes);
-        self.small_run =
-            if entry_bytes <= SMALL_ENTRY_BYTES_MAX { self.small_run.saturating_add(1) } else { 0 };
+        let is_unwritten = end > self.until;
+        self.note_entry(at, entry_bytes);
         let until =
-            if end > self.until && self.small_run > SMALL_RUN_MIN { end.max(ahead) } else { end };
+            if is_unwritten && self.small_run > SMALL_RUN_MIN { end.max(ahead) } else { end };
         self.until = self.until.max(until);
         (until - at) as usize
     }
@@ -105,6 +137,19 @@ mod tests {
         let large = SMALL_ENTRY_BYTES_MAX + BLOCK;
         let entries = [BLOCK, BLOCK, BLOCK, BLOCK, large, BLOCK, large];
         assert_eq!(written_for(&entries, 1 << 30), entries);
+    }
+
+    #[test]
+    fn separate_zeros_are_contiguous_and_stay_ahead_of_the_entries() {
+        let block = BLOCK as u64;
+        let mut written = Prezeroer::new(0, 50 * block);
+        let plan = |nth: u64| {
+            written.note_entry(nth * block, BLOCK);
+            let zeros = written.plan_zeros(nth * block, BLOCK)?;
+            Some((nth, zeros.start / block..zeros.end / block))
+        };
+        let planned: Vec<_> = (0..50).filter_map(plan).collect();
+        assert_eq!(planned, [(4, 13..29), (13, 29..45), (29, 45..50)]);
     }
 
     #[test]

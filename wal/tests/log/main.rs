@@ -11,6 +11,7 @@ mod crash;
 mod extent;
 mod golden;
 mod lost_end;
+mod overlap;
 mod pack;
 mod replica;
 mod support;

@@ -98,6 +98,8 @@ pub(crate) struct Scheduler {
     /// The subscriptions with which workers may have registered.
     pub registered_with: BTreeSet<SubscriptionId>,
     pub expected: Expected,
+    /// The number of entries that are being written while dispatch goes on.
+    pub entries_in_flight: usize,
     pub finishes: Finishes,
     /// The bulk actions whose next step is due, in turn.
     pub due_bulk_actions: VecDeque<u64>,

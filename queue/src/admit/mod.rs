@@ -7,6 +7,7 @@
 
 mod ack_and_publish;
 mod coalesce;
+mod forecast;
 mod groups;
 mod keys;
 mod memory;

@@ -21,7 +21,8 @@ use crate::state::volatile::expected::{Expected, Incoming, Place};
 
 impl Queue {
     /// Reports that a record with this timestamp will be logged before any later proposal. Dispatch may then lease the
-    /// messages that it publishes or unblocks. Call [`Self::forget_expected`] once its group has been applied.
+    /// messages that it publishes or unblocks. Call [`Self::forget_expected`] once its group has been applied or
+    /// is in flight.
     pub fn expect(&mut self, record: &Record<'_>, timestamp: Timestamp) {
         match record.unnamed() {
             Record::Admitted(publish) | Record::Append(publish) => {
@@ -64,9 +65,34 @@ impl Queue {
         }
     }
 
-    /// Drops the predictions for a group that has been applied.
+    /// Drops the predictions for a group that has been applied or is in flight.
     pub fn forget_expected(&mut self) {
         self.scheduler.expected = Expected::default();
+    }
+
+    /// Drops the predictions for the open group that an earlier entry may have outdated. Call it once that is applied.
+    pub fn revise_expected(&mut self) {
+        let topics = &self.topics;
+        let expected = &mut self.scheduler.expected;
+        expected.acked.clear();
+        expected
+            .incoming
+            .retain(|id, it| topics.get(id).is_some_and(|topic| topic.next == it.first));
+    }
+
+    /// Reports how many entries are being written ahead of the open group.
+    pub fn set_entries_in_flight(&mut self, count: usize) {
+        self.scheduler.entries_in_flight = count;
+    }
+
+    /// Returns whether a take waits on a topic to which the open group publishes.
+    #[must_use]
+    pub fn has_takes_waiting_for_expected(&self) -> bool {
+        let topics = self.scheduler.expected.incoming.keys().filter_map(|id| self.topics.get(id));
+        let consumed = topics.flat_map(|topic| topic.active_subscriptions.with_consumers.iter());
+        consumed
+            .filter_map(|id| self.subscriptions.get(id))
+            .any(|sub| !sub.dispatch.takers.is_empty())
     }
 
     fn expect_ack(&mut self, id: SubscriptionId, holder: SessionId, lease: LeaseName) {
@@ -113,6 +139,7 @@ impl Queue {
             let sorters = sorters.take(INCOMING_SORTERS_MAX);
             Incoming {
                 since: timestamp,
+                first: topic.next,
                 next: topic.next,
                 sorted: sorters.map(|sub| (sub.id, Vec::new())).collect(),
                 ..Incoming::default()

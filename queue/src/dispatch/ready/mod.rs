@@ -69,6 +69,7 @@ struct Dispatcher<'a> {
     /// for takes, and are withheld while a session has credit, which would otherwise never get its turn.
     incoming: Option<&'a Incoming>,
     expected_acks: u64,
+    has_entries_in_flight: bool,
     level: Level,
     counters: &'a mut Counters,
     out: &'a mut Vec<Proposal>,
@@ -178,6 +179,7 @@ impl Queue {
         let mut dispatcher = Dispatcher {
             incoming: expected.and_then(|expected| expected.incoming.get(&topic.id)),
             expected_acks: acked.map_or(0, |acked| acked.len() as u64),
+            has_entries_in_flight: self.scheduler.entries_in_flight > 0,
             average_bytes: topic.average_bytes(),
             unsent_max: match (topic.dead_letters.is_empty(), topic.aliases.is_empty()) {
                 (false, _) => REFERENCES_UNSENT_MAX,

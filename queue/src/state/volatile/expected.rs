@@ -29,6 +29,8 @@ pub struct Incoming {
     /// The number and size of the messages that have been examined, including duplicates.
     pub count: u64,
     pub bytes: u64,
+    /// The offset that the first new message will get.
+    pub first: u64,
     /// The offset that the next new message will get.
     pub next: u64,
     /// The offsets of the messages without a delay.

@@ -7,6 +7,7 @@ pub mod due_times;
 pub mod expected;
 pub mod failure_rate;
 pub mod finishes;
+pub mod forecast;
 pub mod gap_recovery;
 pub(crate) mod histogram;
 pub(crate) mod journal;

@@ -5,6 +5,7 @@ mod dependency;
 mod giving_up;
 mod held_time;
 mod idle_workers;
+mod in_flight;
 mod legacy_outages;
 mod limits;
 mod lost_workers;

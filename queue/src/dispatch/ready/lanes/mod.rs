@@ -1,9 +1,10 @@
 //! Chooses the next messages of a subscription that has lanes.
 //!
-//! A pass walks through the turns in order (`lanes/walk.rs`). It does so only when no lease of the subscription is
-//! pending, so the tables are all that it has to consider. Once they have nothing more, the keys that pending acks will
+//! A pass walks through the turns in order (`lanes/walk.rs`). It normally does so only when no lease of the subscription
+//! is pending, so the tables are all that it has to consider. Once they have nothing more, the keys that pending acks will
 //! free come next (`lanes/successors.rs`). In a queue of tasks, either the lanes are the tasks (`lanes/tasks.rs`), or
-//! the jobs of held tasks are set aside (`lanes/aside.rs`).
+//! the jobs of held tasks are set aside (`lanes/aside.rs`). While commits overlap, lanes that are tasks may be served
+//! behind pending leases too.
 
 mod aside;
 mod detour;
@@ -116,9 +117,12 @@ impl Dispatcher<'_> {
         let is_idle = self.sub.dispatch.count == 0;
         let has_successors =
             !self.sub.dispatch.lanes.expected_acks.is_empty() && self.sub.may_propose_successors();
+        let may_pass_leases = !is_idle && self.may_pass_pending_leases();
         let state = &mut self.sub.dispatch.lanes;
-        let may_deliver =
-            is_idle && (std::mem::take(&mut state.has_woken) || !state.is_wake_proposed);
+        let may_deliver = match is_idle {
+            true => std::mem::take(&mut state.has_woken) || !state.is_wake_proposed,
+            false => may_pass_leases && !state.is_wake_proposed,
+        };
         state.is_deferred = !may_deliver || state.is_wake_proposed;
         self.walk.is_behind = !is_idle;
         (may_deliver || has_successors && !state.is_wake_proposed) && !self.are_tables_full

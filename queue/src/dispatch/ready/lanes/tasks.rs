@@ -12,8 +12,10 @@ use super::detour::next_near;
 use super::walk::{Cursor, Kind, Walk};
 use crate::dispatch::ready::Dispatcher;
 use crate::dispatch::ready::probes::Position;
+use crate::limits::QUANTUM;
 use crate::planted::tasks::TaskBug;
 use crate::policy::mix;
+use crate::record::KeyHash;
 use crate::state::subscription::lanes::{Lanes, Turn};
 use crate::state::subscription::tasks::{DoubtfulRun, JobKind, TaskChoice, TaskId, Tasks, Worker};
 use crate::state::volatile::timers::Timer;
@@ -69,6 +71,7 @@ impl Dispatcher<'_> {
         let Some(tasks) = lanes.tasks.as_deref() else {
             return Vec::new();
         };
+        let is_first_choice = walk.tasks.lanes.is_none();
         let mut open = walk.tasks.lanes.take().unwrap_or_else(|| {
             let lane = |(turn, key)| TaskLane {
                 task: TaskId::of_key(key),
@@ -80,6 +83,9 @@ impl Dispatcher<'_> {
             };
             lanes.turns_from(Turn::default()).map(lane).collect()
         });
+        if is_first_choice && walk.is_behind && open.len() > 1 {
+            self.count_pending_leases(&mut walk.tasks, lanes, &mut open);
+        }
         open.iter_mut().for_each(|lane| lane.is_declined = false);
         let has_held = open.iter().any(|lane| lane.is_held);
         let is_fair = self.is_fair_to_tasks(tasks);
@@ -139,6 +145,33 @@ impl Dispatcher<'_> {
         }
         walk.tasks.lanes = Some(open);
         offsets
+    }
+
+    /// Returns whether a pass may deliver although leases are pending. Otherwise each take would wait for the entry in flight.
+    ///
+    /// The tables do not count those leases, so no task with a ready job may have a limit or an outage.
+    pub(super) fn may_pass_pending_leases(&self) -> bool {
+        let lanes = self.sub.lanes.as_deref().filter(|lanes| lanes.layout.is_by_task());
+        let Some((lanes, tasks)) = lanes.zip(self.sub.tasks()) else {
+            return false;
+        };
+        let is_free = |(_, key): (Turn, KeyHash)| !tasks.is_restricted(TaskId::of_key(key));
+        self.has_entries_in_flight
+            && self.sub.dispatch.count < QUANTUM as u64
+            && self.sub.outages().next().is_none()
+            && lanes.turns_from(Turn::default()).all(is_free)
+    }
+
+    /// Counts each pending lease against its task, and sends that task to the back, as `apply` will.
+    fn count_pending_leases(&self, pass: &mut TaskPass, lanes: &Lanes, open: &mut [TaskLane]) {
+        let pending = self.sub.dispatch.overlay.iter().flat_map(|((first, _), it)| *first..it.end);
+        for task in pending.filter_map(|offset| self.sub.task_id(offset)) {
+            pass.tickets += 1;
+            for lane in open.iter_mut().filter(|lane| lane.task == task) {
+                lane.turn.leases += 1;
+                lane.turn.ticket = lanes.progress.next_ticket + pass.tickets;
+            }
+        }
     }
 
     /// Returns whether the consumer being served takes the jobs of a task.

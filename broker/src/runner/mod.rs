@@ -13,3 +13,4 @@ pub mod tokens;
 pub mod view;
 pub(crate) mod waiters;
 mod wake;
+mod writers;

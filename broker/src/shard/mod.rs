@@ -8,6 +8,8 @@
 //! acknowledged <= applied             no client is told about a write that is not durable
 //! ```
 //!
+//! On a slow disk, up to four groups are written at once by other threads, and applied in order (`rounds/overlap.rs`).
+//!
 //! The shard knows nothing of sockets or threads and never sleeps. Its caller, `runner::thread` or the simulator,
 //! decides when each step runs.
 //!
@@ -65,6 +67,8 @@ pub use self::rounds::group::{
     GROUP_BYTES_MAX, GROUP_BYTES_TARGET, GROUP_OFFSETS_MAX, GROUP_RECORDS_MAX, LEASE_COMMIT_US,
     PUBLISH_COMMIT_US,
 };
+use self::rounds::overlap::Pipeline;
+pub use self::rounds::pacer::Overlap;
 pub(crate) use self::rounds::round::Round;
 use self::rounds::scale::GroupScale;
 use self::rounds::work;
@@ -129,6 +133,7 @@ pub struct Shard<S: Storage, C: Clock> {
     group_offsets: u64,
     group_work: work::GroupWork,
     group_scale: GroupScale,
+    pipeline: Pipeline,
     /// The memory of the topics and subscriptions that the open group creates.
     group_queue_bytes: u64,
     /// The producers to include in the open group's recovery hint, or `None` if the group needs no hint.
@@ -207,7 +212,7 @@ pub struct AdmissionFlags {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Commits the open group and seals the log. Returns the clock's anchor for the caller to save.
+    /// Commits the open group and seals the log. Returns the clock's anchor for the caller to save. No write may be in flight.
     pub fn shut_down(mut self, out: &mut Outbox<S>) -> Result<[u8; ANCHOR_BYTES], Fatal> {
         self.commit_group(out)?;
         self.report_drops();

@@ -23,6 +23,8 @@ pub enum Bug {
     EmptyTakeNotHeld,
     /// Messages are delivered while an edit that may change them waits in the open group.
     LeaseBehindEdit,
+    /// A recovery hint leaves out the entries in flight.
+    HintIgnoresInFlight,
 }
 
 #[cfg(feature = "planted")]

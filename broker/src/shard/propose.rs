@@ -52,8 +52,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns the current time, unless the shard may not dispatch.
     fn dispatch_time(&mut self) -> Option<Timestamp> {
-        let is_held =
-            self.admission.read_only || self.blocked_until_us.is_some() || self.is_follower();
+        // A group that waits for the writes in flight may invalidate any lease that is logged behind it.
+        let is_held = self.admission.read_only
+            || self.blocked_until_us.is_some()
+            || self.is_follower()
+            || self.invalidates_leases && self.log.has_writes_in_flight();
         (!is_held).then(|| self.timestamper.now())
     }
 

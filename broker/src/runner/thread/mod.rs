@@ -3,7 +3,8 @@
 //!
 //! Each round takes input until the group is full, commits it, sends the responses and dispatches new deliveries (see
 //! `EventLoop::run`). The shard thread writes to the log itself, which saves two thread hops per commit compared with a
-//! separate log thread. Input that arrives during a sync accumulates in the inbox and forms the next group.
+//! separate log thread. Input that arrives during a sync accumulates in the inbox and forms the next group. On a slow
+//! disk, `writers` take over the small commits, so that several can be in flight.
 //!
 //! There are two channels. The inbox carries client input in order, and stops being read while a full group is blocked
 //! on a full disk. Control messages have their own channel, so that health checks, maintenance results and shutdown still work
@@ -34,12 +35,13 @@ use crate::runner::tokens::{TokenMirror, TokenTable};
 use crate::runner::view::ShardView;
 use crate::runner::waiters::Waiters;
 use crate::runner::wake::ShardWaker;
+use crate::runner::writers::{Writers, Written};
 use crate::shard::admin::Submission;
 use crate::shard::io::{AckAndPublish, Input, Outbox, Output, StreamId};
 use crate::shard::requests::exchange::{Exchange, Respond};
 use crate::shard::requests::groups::NewMessages;
 use crate::shard::requests::saved_values::Save;
-use crate::shard::{Fatal, GROUP_RECORDS_MAX, Shard, WorkItem, WorkResult};
+use crate::shard::{Fatal, GROUP_RECORDS_MAX, Overlap, Shard, WorkItem, WorkResult};
 
 /// Capacity of the inbox. Each slot takes about 200 bytes, allocated at startup. Message bodies are accounted for
 /// separately by their permits.
@@ -359,6 +361,7 @@ impl<S: Storage> ShardThread<S> {
             pushes: PushMirror::default(),
             waiters: Waiters::default(),
             time: RoundTime::default(),
+            writers: Writers::default(),
             recorder: None,
         };
         event_loop.copy_tokens();
@@ -453,6 +456,7 @@ pub(super) struct EventLoop<S: Storage, C: Clock> {
     pushes: PushMirror,
     waiters: Waiters,
     time: RoundTime,
+    writers: Writers<S>,
     /// `None` unless spans are exported.
     pub recorder: Option<Box<Recorder>>,
 }
@@ -465,14 +469,19 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         if self.shard.member_state().is_some() {
             return self.run_replica();
         }
+        self.shard.set_overlap(Overlap::WhenSlow);
         // Time has passed since the shard was opened, and must not count against consumers.
         self.shard.detect_stall();
         loop {
-            // 1. Sleep until there is input or a timer is due, then handle control messages.
+            // 1. Sleep until there is input or a timer is due. Then apply the entries in flight that have become durable,
+            //    and handle control messages.
             if !self.wait() {
                 return Ok(None);
             }
             self.shard.detect_stall();
+            while let Some(written) = self.writers.try_next() {
+                self.finish_write(written)?;
+            }
             self.drain_control()?;
             // 2. Turn waiting input into records in the open group.
             self.drain_inbox();
@@ -482,13 +491,22 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             // 3. Send deliveries for new credit, and responses that need no commit, before blocking on the disk.
             self.shard.dispatch_before_commit(&mut self.out);
             self.flush();
-            // 4. Write and sync the group, apply it, and send its acknowledgements.
-            self.shard.commit_group_if_due(&mut self.out)?;
-            for commit in &self.out.commits {
-                let took = Duration::from_micros(commit.sync_us);
-                self.router.observe_sync(commit.bytes, took);
+            // 4. Write and sync the group, apply it, and send its acknowledgements. If commits overlap, only begin the write.
+            if self.shard.must_wait_for_writes() {
+                self.await_writes()?;
+                if !self.shard.is_group_full() {
+                    // The input that has arrived meanwhile joins the group.
+                    continue;
+                }
             }
-            self.flush();
+            self.shard.commit_group_if_due(&mut self.out)?;
+            for job in self.out.writes.drain(..) {
+                self.writers.start(job);
+            }
+            if !self.out.commits.is_empty() && !self.messages.is_empty() {
+                self.shard.note_waiting_input();
+            }
+            self.flush_commits();
             // 5. Deliver the messages that the commit made available, and plan maintenance. The records that this adds
             //    go into the next group.
             self.shard.dispatch_in_round(&mut self.out);
@@ -497,6 +515,33 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             // 6. If the last commit is still the end of the log after a while, confirm it.
             self.shard.confirm_if_due()?;
         }
+    }
+
+    /// Blocks until no write is in flight, and applies the entries as they become durable.
+    fn await_writes(&mut self) -> Result<(), Fatal> {
+        while let Some(written) = self.writers.wait_for_next() {
+            self.shard.detect_stall();
+            self.finish_write(written)?;
+        }
+        Ok(())
+    }
+
+    /// Passes on the result of a write, and sends the responses of each entry that it has made durable.
+    fn finish_write(&mut self, written: Written<S>) -> Result<(), Fatal> {
+        self.shard.write_done(written.done, written.took_us)?;
+        while self.shard.apply_next_durable(&mut self.out)? {
+            self.flush_commits();
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::flush`], and records the syncs of the commits among the outputs.
+    fn flush_commits(&mut self) {
+        for commit in &self.out.commits {
+            let took = Duration::from_micros(commit.sync_us);
+            self.router.observe_sync(commit.bytes, took);
+        }
+        self.flush();
     }
 
     /// Sends the shard's outputs. The copies of the tokens, the push subscriptions and the time are updated first, so that
@@ -559,9 +604,12 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         true
     }
 
-    /// Returns whether no message is waiting.
+    /// Returns whether no message and no finished write is waiting.
     fn is_idle(&self) -> bool {
-        self.received.is_empty() && self.messages.is_empty() && self.controls.is_empty()
+        self.received.is_empty()
+            && self.messages.is_empty()
+            && self.controls.is_empty()
+            && !self.writers.has_results()
     }
 
     /// Handles the control messages that are waiting. One that arrives meanwhile, such as the next slice of a query, is
@@ -657,7 +705,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     }
 
     fn close(mut self, reply: Option<StopReply>) {
-        let committed = self.shard.commit_group(&mut self.out);
+        let committed = self.await_writes().and_then(|()| self.shard.commit_group(&mut self.out));
         self.flush();
         let result = committed.and_then(|()| self.shard.shut_down(&mut Outbox::default()));
         if let Some(reply) = reply {

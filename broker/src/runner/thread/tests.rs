@@ -119,6 +119,7 @@ fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Envelope>) {
         pushes: PushMirror::default(),
         waiters: Waiters::default(),
         time: RoundTime::default(),
+        writers: Writers::default(),
         recorder: None,
     };
     (event_loop, inbox)

@@ -13,6 +13,7 @@ use millpond_protocol::{
     SubscriptionId, Timestamp, TopicId, WireError,
 };
 use millpond_queue::{DeadLetter, ExpiredSubscription, LeaseRange, RecordId, StartPosition};
+use millpond_wal::WriteJob;
 use millpond_wal::storage::Storage;
 
 pub use self::operation::{
@@ -159,6 +160,9 @@ pub struct Outbox<S: Storage> {
     pub fresh: Vec<AppendedBatch>,
     /// Slow work for the maintenance thread. Each result comes back through [`Shard::work_done`](crate::shard::Shard::work_done).
     pub jobs: Vec<WorkItem<S>>,
+    /// Writes of overlapping commits, to be run side by side. Each result comes back through
+    /// [`Shard::write_done`](crate::shard::Shard::write_done).
+    pub writes: Vec<WriteJob<S>>,
     /// Names of tokens that have just been revoked.
     pub revoked: Vec<String>,
     /// Subscriptions that have just expired.
@@ -173,6 +177,7 @@ impl<S: Storage> Default for Outbox<S> {
             replies: Vec::new(),
             fresh: Vec::new(),
             jobs: Vec::new(),
+            writes: Vec::new(),
             revoked: Vec::new(),
             expired: Vec::new(),
             commits: Vec::new(),

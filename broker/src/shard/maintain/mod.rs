@@ -492,7 +492,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
-    /// Begins a snapshot of the current state, unless one is running. [`Self::plan_maintenance`] completes it.
+    /// Begins a snapshot of the current state, unless one is running or a write is in flight.
+    /// [`Self::plan_maintenance`] completes it.
     ///
     /// This also closes the current segment, so that a work item can seal the log up to the snapshot's index.
     pub fn begin_snapshot(&mut self) -> Result<(), Fatal> {
@@ -500,6 +501,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return Ok(());
         }
         if self.replica.as_ref().is_some_and(|replica| replica.snapshot_at.is_some()) {
+            return Ok(());
+        }
+        if self.log.has_writes_in_flight() {
+            // The next commit lets them end, and the snapshot is still due then.
+            self.pipeline.is_roll_wanted = true;
             return Ok(());
         }
         self.log.roll()?;

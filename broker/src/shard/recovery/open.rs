@@ -180,6 +180,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             queue_bytes_max: u64::MAX,
             group_work: Default::default(),
             group_scale: Default::default(),
+            pipeline: Default::default(),
             touched: None,
             opened: std::collections::BTreeSet::new(),
             refused: Vec::new(),

@@ -2,8 +2,8 @@
 //!
 //! A request joins the open group only if it is certain to succeed, so that a replay after lost
 //! entries gives its outputs the same offsets. That is certain only if the group contains nothing
-//! but publishes and such requests for other messages. Otherwise the request is deferred: the group
-//! is committed at once, and the request goes to the front of the next one.
+//! but publishes and such requests for other messages, and no entry is in flight. Otherwise the
+//! request is deferred: the group is committed at once, and the request goes to the front of the next one.
 
 use std::collections::BTreeSet;
 
@@ -89,9 +89,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if group.has_other_records
             || group.finishing.contains(&(subscription, request.lease.offset))
             || self.is_group_full()
+            || !self.pipeline.is_empty()
         {
             self.deferred_acks.push((stream, request));
-            self.awaited = true;
+            self.awaited |= !self.pending.is_empty();
             return Ok(None);
         }
         let (holder, is_open) = match request.holder {

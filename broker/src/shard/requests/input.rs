@@ -228,7 +228,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         disk_low.or_else(|| self.refuse_if_tables_full())
     }
 
-    /// Refuses a publish. The response waits for the open group, so that responses stay in request order.
+    /// Refuses a publish. The response waits for every earlier record, so that responses stay in request order.
     ///
     /// While a full disk blocks the group, the response waits only if the same producer has an earlier batch pending.
     fn refuse_publish(&mut self, refused: RefusedPublish, out: &mut Outbox<S>) {
@@ -238,11 +238,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return self.send_refusal(refused, out);
         }
         self.refused.push(refused);
-        if self.pending.is_empty() {
-            self.send_refusals(out);
-        } else {
+        if !self.pending.is_empty() {
             // Commit now. Otherwise a later batch from this producer could join the group and be acknowledged first.
             self.awaited = true;
+        } else if self.pipeline.is_empty() {
+            self.send_refusals(out);
         }
     }
 

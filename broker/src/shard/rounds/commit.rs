@@ -32,7 +32,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             || self.replica.as_ref().is_some_and(|replica| replica.is_disk_full)
     }
 
-    /// Appends and syncs the open group, applies its records, and puts the responses in `out`.
+    /// Appends and syncs the open group, applies its records, and puts the responses in `out`. No write may be in flight.
     ///
     /// # Errors
     /// Every error is fatal, including a full disk. The log is then poisoned and no record of the group has been
@@ -75,16 +75,27 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.awaited || self.is_group_full() || self.is_group_full_of_proposals()
     }
 
+    pub(super) fn is_commit_due(&self) -> bool {
+        self.is_commit_wanted() || self.timestamper.clock().boottime_us() >= self.commit_by_us
+    }
+
     /// Commits the open group if a client is waiting for it, it is full, or its deadline has passed. Before that, the
     /// sessions that resume and a command that waits for its counts take their steps for this round.
+    ///
+    /// If commits overlap, this may only begin the commit, or leave the group open until its turn.
     pub fn commit_group_if_due(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         self.continue_resumes(out);
         self.continue_counting(out);
-        let is_due = |by_us| self.timestamper.clock().boottime_us() >= by_us;
-        if self.is_commit_wanted() || is_due(self.commit_by_us) {
-            self.commit_if_space(out)?;
+        if !self.is_commit_due() {
+            return Ok(());
         }
-        Ok(())
+        if self.may_overlap() {
+            return self.begin_commit(out);
+        }
+        if self.log.has_writes_in_flight() {
+            return Ok(());
+        }
+        self.commit_if_space(out)
     }
 
     /// Commits the open group, unless the disk has no space for it.
@@ -128,10 +139,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// commit from a torn write.
     pub fn confirm_if_due(&mut self) -> Result<(), Fatal> {
         let now = self.timestamper.clock().boottime_us();
-        if self
-            .unconfirmed_since_us
-            .is_some_and(|since| now.saturating_sub(since) >= CONFIRM_AFTER_US)
-        {
+        if self.confirm_at_us().is_some_and(|at| now >= at) {
             self.unconfirmed_since_us = None;
             match self.log.write_commit_marker() {
                 Err(LogError::DiskFull) => self.unconfirmed_since_us = Some(now),
@@ -141,16 +149,34 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
-    /// Applies the records of a durable group in order, and produces their responses.
+    /// Returns when the next commit marker is due, by the boot clock. None is while writes are in flight.
+    pub(super) fn confirm_at_us(&self) -> Option<u64> {
+        let since = self.unconfirmed_since_us.filter(|_| !self.log.has_writes_in_flight())?;
+        Some(since + CONFIRM_AFTER_US)
+    }
+
+    /// Applies the open group, which has become durable, and handles the requests that have waited for it.
     pub(in crate::shard) fn apply_group(
         &mut self,
         appended: &millpond_wal::Appended,
         out: &mut Outbox<S>,
     ) -> Result<(), Fatal> {
+        let pending = self.take_pending();
+        self.apply_pending(pending, appended, out)?;
+        self.queue.forget_expected();
+        self.send_refusals(out);
+        self.start_deferred_acks(out);
+        Ok(())
+    }
+
+    /// Applies the records of a durable entry in order, and produces their responses.
+    pub(super) fn apply_pending(
+        &mut self,
+        pending: Vec<Pending>,
+        appended: &millpond_wal::Appended,
+        out: &mut Outbox<S>,
+    ) -> Result<(), Fatal> {
         let index = LogIndex(appended.index.0);
-        // The next group is usually about as large.
-        let next = Vec::with_capacity(self.pending.len());
-        let pending = std::mem::replace(&mut self.pending, next);
         for (number, Pending { mut origin, kind, stamp }) in pending.into_iter().enumerate() {
             let place = RecordId { index, record: number as u32 };
             // Decode from the bytes that were written, exactly as recovery would.
@@ -167,9 +193,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.respond(origin, outcome, out);
             self.route_effects(out);
         }
-        self.queue.forget_expected();
-        self.send_refusals(out);
-        self.start_deferred_acks(out);
         Ok(())
     }
 

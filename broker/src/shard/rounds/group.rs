@@ -61,10 +61,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             || self.group_offsets >= GROUP_OFFSETS_MAX
     }
 
-    /// Returns whether a record is in the open group, or has been proposed to the cluster and not applied yet.
+    /// Returns whether a record is in the open group or in flight, whether to the disk or to the cluster.
     #[must_use]
     pub fn has_unapplied_records(&self) -> bool {
-        !self.pending.is_empty() || self.is_waiting()
+        !self.pending.is_empty() || !self.pipeline.is_empty() || self.is_waiting()
     }
 
     /// Returns how many more bytes fit in the open group.
@@ -93,6 +93,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.group_work = Default::default();
         self.opened.clear();
         self.group_acks = Default::default();
+        self.pipeline.is_roll_wanted = false;
+    }
+
+    /// Returns the metadata of the group that has just been closed.
+    pub(super) fn take_pending(&mut self) -> Vec<Pending> {
+        // The next group is usually about as large.
+        let next = Vec::with_capacity(self.pending.len());
+        std::mem::replace(&mut self.pending, next)
     }
 
     /// Adds a record that a client is waiting for. The group is committed in this round.
@@ -167,6 +175,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 self.group.push(stamp.0, kind, &[&self.scratch]);
             }
         }
+        self.forecast_record(record, &origin);
         self.pending.push(Pending { origin, kind, stamp });
         let work = self.queue.expected_work(record);
         self.group_work.total += work;
@@ -207,7 +216,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         let mut hint = std::mem::take(&mut self.scratch);
         hint.clear();
-        let record = self.queue.recovery_hint(&touched);
+        let mut record = self.queue.recovery_hint(&touched);
+        if let Record::Mark(counters) | Record::IdentifiedMark(counters, _) = &mut record {
+            self.pipeline.advance_hint(counters);
+        }
         let kind = record.kind();
         record.encode(&mut hint);
         let stamp = self.timestamper.next();

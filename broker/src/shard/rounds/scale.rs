@@ -25,8 +25,12 @@ impl GroupScale {
 
     /// Returns the factor for a group's bytes and work, from 1 to [`SCALE_MAX`].
     pub fn factor(&self) -> u64 {
-        let shortest_us = self.0.into_iter().min().unwrap_or(0);
-        SCALE_MAX.min(1 + shortest_us / STEP_US)
+        SCALE_MAX.min(1 + self.lone_us() / STEP_US)
+    }
+
+    /// Returns the time of a small commit that has the disk to itself, in microseconds.
+    pub fn lone_us(&self) -> u64 {
+        self.0.into_iter().min().unwrap_or(0)
     }
 }
 

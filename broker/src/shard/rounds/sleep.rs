@@ -66,13 +66,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let confirm_us = self.unconfirmed_since_us.map_or(u64::MAX, |_| CONFIRM_AFTER_US);
             return self.maintenance.wait_us(clock_us).min(confirm_us);
         }
-        if self.more_to_dispatch || self.is_commit_wanted() || !self.takes.unconfirmed.is_empty() {
+        // An open group that overlaps waits for its turn. The end of a write wakes the caller too.
+        let due_us = if self.is_commit_wanted() { 0 } else { self.commit_by_us };
+        let commit_us = due_us.max(self.next_turn_us()).min(self.patience_end_us());
+        let commit = commit_us.saturating_sub(clock_us);
+        if self.more_to_dispatch || commit == 0 || !self.takes.unconfirmed.is_empty() {
             return 0;
         }
         // Sleep until the earliest of the commit deadline, the commit marker, the queue's next timer and maintenance.
-        let until = |since: u64, wait: u64| (since + wait).saturating_sub(clock_us);
-        let commit = self.commit_by_us.saturating_sub(clock_us);
-        let confirm = self.unconfirmed_since_us.map(|since| until(since, CONFIRM_AFTER_US));
+        let confirm = self.confirm_at_us().map(|at| at.saturating_sub(clock_us));
         let now = self.timestamper.now();
         let due = self
             .next_wakeup(now)

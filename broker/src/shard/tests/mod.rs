@@ -10,6 +10,7 @@ mod full_disk;
 mod group;
 mod history;
 mod maintenance;
+mod overlap;
 mod producers;
 mod queue_memory;
 mod resume;

@@ -10,6 +10,7 @@ import { Link } from "./link.js";
 import type { Taken } from "./requests.js";
 import { Share } from "./share.js";
 import { type Claim, Taker, type TakerEvents } from "./taker.js";
+import { Takers } from "./takers.js";
 
 /** How long the next take waits for the jobs of the last. If they are short, it can then carry their settlements. */
 const GRACE_MS = 2;
@@ -25,7 +26,7 @@ export class Pool implements TakerEvents {
   readonly #link: Link;
   readonly #leases: Leases;
   /** One for each group of slots. */
-  readonly #takers: Taker[];
+  readonly #takers: Takers[];
   readonly #rivals = new Set<Pool>();
   #refusedAt = -Infinity;
   #complainedAt = -Infinity;
@@ -53,7 +54,9 @@ export class Pool implements TakerEvents {
       () => host.advance(),
     );
     this.#leases = new Leases(this.#link, this);
-    this.#takers = [this.share, undefined].map((share) => new Taker(this.#link, this.#leases, this, share));
+    this.#takers = [this.share, undefined].map(
+      (share) => new Takers(() => new Taker(this.#link, this.#leases, this, share)),
+    );
   }
 
   get hasRivals(): boolean {
@@ -180,8 +183,9 @@ export class Pool implements TakerEvents {
       const claims: Claim[] = counts.map(([consumer, count]) => ({ consumer, count }));
       const eligible = [...claims, ...reserves.flatMap(claimOnReserve)].filter(isEligible);
       const probes = () => stalled.flatMap(claimOnReserve).filter(isEligible);
+      const mayOverlap = !this.hasRivals && reserves.length === 0 && stalled.length === 0;
       this.#takers[index]?.offer(
-        { total: Math.min(total, room), claims: eligible, probes },
+        { total: Math.min(total, room), claims: eligible, mayOverlap, probes },
         this.#host.suspect ? 0 : 1,
       );
     }

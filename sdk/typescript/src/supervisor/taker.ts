@@ -1,7 +1,7 @@
-// Keeps at most one take in flight for a group of slots.
+// Keeps at most one take in flight. A group of slots has a few of these (see `takers.ts`).
 //
-// Slots are filled only by this take's response, so its counts stay safe while it waits. It is cancelled when it lacks
-// a subscription that has room, lists one that is stopping, or leaves out tasks that may now run.
+// A take that waits is the only one for its slots, so its counts stay safe. It is cancelled when it lacks a
+// subscription that has room, lists one that is stopping, or leaves out tasks that may now run.
 //
 // The broker gives each slot to the subscription with the fewest jobs. Beside a handler of short jobs, that is never a
 // queue with slow ones. So a take that was too small for all is followed by a probe: a take of one job, without a wait,
@@ -28,9 +28,11 @@ export interface Claim {
   exceptTasks?: string[];
 }
 
-interface Offer {
+export interface Offer {
   total: number;
   claims: Claim[];
+  /** False if a reserved slot or another cluster needs a turn, which only a lone take gives. */
+  mayOverlap: boolean;
   probes(): Claim[];
 }
 
@@ -47,10 +49,13 @@ export interface TakerEvents extends RequestEvents {
 
 interface Flight {
   listed: Map<string, Claim>;
+  count: number;
   suspects: number;
   /** That of the registration when the take was sent. */
   generation: number;
   isProbe: boolean;
+  /** It began beside other takes, and so does not wait. */
+  hasJoined: boolean;
   /** Set while a take that waits has no response. */
   waiting?: AbortController | undefined;
   /** Set once it is cancelled. It aborts a take that still does not return. */
@@ -75,6 +80,8 @@ const ROTATION_WAIT_MS = 200;
 const HOLD_MS = 5000;
 /** With several clusters, a stopping worker waits only this long for a take, and then for its cancellation. */
 const [STOP_WAIT_MS, STOP_CANCEL_MS] = [1000, 500];
+/** The broker is slow once this many takes with settlements in a row have each taken this long. */
+const [SLOW_TAKES_MIN, SLOW_TAKE_MS] = [8, 2];
 
 export class Taker {
   /** A take with settlements is in flight. It does not wait, so further ones can go with the next. */
@@ -91,6 +98,9 @@ export class Taker {
   #failures = 0;
   /** The last take was too small for all its subscriptions, so the broker may have passed some over. */
   #isCrowded = false;
+  /** The last take got all that it asked for. */
+  #hasBacklog = false;
+  #slowTakes = 0;
   #probeAt = 0;
   #waitMs: number;
 
@@ -103,6 +113,36 @@ export class Taker {
     this.#waitMs = this.#waitMsMax = link.urlCount > 1 ? CLUSTER_WAIT_MS : WAIT_MS;
   }
 
+  get isBusy(): boolean {
+    return this.#flight !== undefined;
+  }
+
+  /** Its take asks only for ordinary slots, and ends with the broker's next commit. */
+  get isJoinable(): boolean {
+    const claims = [...(this.#flight?.listed.values() ?? [])];
+    return this.isSettling && claims.every(({ exceptTasks }) => !exceptTasks);
+  }
+
+  /** Its recent takes have found more jobs than slots, and a slow broker. */
+  get isHeldBack(): boolean {
+    return this.#hasBacklog && this.#slowTakes >= SLOW_TAKES_MIN;
+  }
+
+  get awaitsSuspect(): boolean {
+    return (this.#flight?.suspects ?? 0) > 0;
+  }
+
+  /** Returns the most jobs that its take may bring, in all or for one consumer. */
+  asked(consumer?: Consumer): number {
+    const count = this.#flight?.count ?? 0;
+    return consumer ? Math.min(count, this.#flight?.listed.get(consumer.key)?.count ?? 0) : count;
+  }
+
+  /** Starts a take beside those of other takers. This one must not be busy. */
+  join(room: Offer, suspects: number): void {
+    void this.#take(room, suspects, "joining");
+  }
+
   /** Starts a take for this room, or cancels a waiting one that no longer fits it. */
   offer(room: Offer, suspects: number): void {
     const flight = this.#flight;
@@ -111,7 +151,7 @@ export class Taker {
       flight.stopTimer ??= setTimeout(() => (flight.waiting ?? flight.abandoning)?.abort(), STOP_WAIT_MS);
     }
     if (!flight) {
-      if (room.claims.length > 0) void this.#take(room, suspects);
+      if (room.claims.length > 0) void this.#take(room, suspects, "lone");
     } else if (flight.waiting && !flight.abortTimer && this.#isOutdated(flight, room, suspects)) {
       // Aborting is safe too, because the broker takes back what was not received, but it costs the connection.
       const abort = () => flight.waiting?.abort();
@@ -134,13 +174,15 @@ export class Taker {
     });
   }
 
-  async #take(room: Offer, suspects: number): Promise<void> {
+  async #take(room: Offer, suspects: number, kind: "lone" | "joining"): Promise<void> {
     const { generation } = this.#link.registration;
     const probes = this.#isCrowded && performance.now() >= this.#probeAt ? room.probes() : [];
     const isProbe = probes.length > 0;
     const listed = listOf(isProbe ? probes : room.claims, ++this.#sequence);
-    const flight: Flight = (this.#flight = { listed, suspects, generation, isProbe });
-    if (await this.#exchange(flight, isProbe ? 1 : Math.min(room.total, BATCH_MAX))) {
+    const count = isProbe ? 1 : Math.min(room.total, BATCH_MAX);
+    const hasJoined = kind === "joining";
+    const flight: Flight = (this.#flight = { listed, count, suspects, generation, isProbe, hasJoined });
+    if (await this.#exchange(flight)) {
       this.#failures = 0;
     } else {
       this.#events.onProgress();
@@ -156,11 +198,13 @@ export class Taker {
   }
 
   /** Sends the take and applies its response. Returns false if the next should wait. */
-  async #exchange(flight: Flight, count: number): Promise<boolean> {
+  async #exchange(flight: Flight): Promise<boolean> {
+    const { count } = flight;
     const batch = this.#leases.batchForTake();
     this.isSettling = batch.length > 0;
     // Only a response shows that a refusal has ended.
-    const isUrgent = this.isSettling || flight.isProbe || this.#share?.hasBacklog || this.#events.isRefused;
+    const isUrgent =
+      this.isSettling || flight.isProbe || flight.hasJoined || this.#share?.hasBacklog || this.#events.isRefused;
     if (!isUrgent) flight.waiting = new AbortController();
     else if (this.#events.hasRivals) flight.abandoning = new AbortController();
     const claimed = [...flight.listed.values()].reduce((sum, claim) => sum + claim.count, 0);
@@ -185,7 +229,9 @@ export class Taker {
     clearTimeout(flight.stopTimer);
     [flight.waiting, flight.abandoning, this.isSettling] = [undefined, undefined, false];
     this.#leases.conclude(batch, response instanceof Error ? response : response.results);
+    if (batch.length > 0) this.#slowTakes = elapsedMs >= SLOW_TAKE_MS ? this.#slowTakes + 1 : 0;
     if (response instanceof Error) {
+      this.#hasBacklog = false;
       this.#share?.conclude(0, false);
       const isFatal = response.status === 401 || (response.status === 400 && this.#received === 0);
       if (isFatal && isVerdict(response)) this.#events.onFatal(response);
@@ -197,6 +243,7 @@ export class Taker {
     if (elapsedMs >= this.#waitMs) this.#waitMs = Math.min(this.#waitMs + WAIT_STEP_MS, this.#waitMsMax);
     const taken = response.subscriptions.reduce((sum, { messages }) => sum + messages.length, 0);
     this.#isCrowded = !flight.isProbe && count <= taken && taken < claimed;
+    this.#hasBacklog = taken >= Math.min(count, claimed);
     if (flight.isProbe && taken === 0) this.#probeAt = performance.now() + STALL_MS;
     if (taken > 0 && this.#share?.lacksSlot && !hasStopping(flight))
       await hold(flight, this.#share, response.subscriptions);

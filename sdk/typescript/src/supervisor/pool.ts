@@ -55,7 +55,7 @@ export class Pool implements TakerEvents {
     );
     this.#leases = new Leases(this.#link, this);
     this.#takers = [this.share, undefined].map(
-      (share) => new Takers(() => new Taker(this.#link, this.#leases, this, share)),
+      (share) => new Takers((pace) => new Taker(this.#link, this.#leases, this, share, pace)),
     );
   }
 

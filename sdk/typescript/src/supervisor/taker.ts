@@ -17,6 +17,7 @@ import { STALL_MS } from "./budget.js";
 import type { Consumer } from "./consumer.js";
 import type { Leases, RequestEvents } from "./leases.js";
 import type { Link } from "./link.js";
+import type { Pace } from "./pace.js";
 import { keyOf, type Taken, type Want } from "./requests.js";
 import type { Share } from "./share.js";
 
@@ -80,8 +81,6 @@ const ROTATION_WAIT_MS = 200;
 const HOLD_MS = 5000;
 /** With several clusters, a stopping worker waits only this long for a take, and then for its cancellation. */
 const [STOP_WAIT_MS, STOP_CANCEL_MS] = [1000, 500];
-/** The broker is slow once this many takes with settlements in a row have each taken this long. */
-const [SLOW_TAKES_MIN, SLOW_TAKE_MS] = [8, 2];
 
 export class Taker {
   /** A take with settlements is in flight. It does not wait, so further ones can go with the next. */
@@ -98,15 +97,14 @@ export class Taker {
   #failures = 0;
   /** The last take was too small for all its subscriptions, so the broker may have passed some over. */
   #isCrowded = false;
-  /** The last take got all that it asked for. */
-  #hasBacklog = false;
-  #slowTakes = 0;
+  readonly #pace: Pace;
   #probeAt = 0;
   #waitMs: number;
 
   /** `share` is given for the slots that other clusters may fill too. */
-  constructor(link: Link, leases: Leases, events: TakerEvents, share: Share<Consumer> | undefined) {
+  constructor(link: Link, leases: Leases, events: TakerEvents, share: Share<Consumer> | undefined, pace: Pace) {
     this.#share = share;
+    this.#pace = pace;
     this.#link = link;
     this.#leases = leases;
     this.#events = events;
@@ -121,11 +119,6 @@ export class Taker {
   get isJoinable(): boolean {
     const claims = [...(this.#flight?.listed.values() ?? [])];
     return this.isSettling && claims.every(({ exceptTasks }) => !exceptTasks);
-  }
-
-  /** Its recent takes have found more jobs than slots, and a slow broker. */
-  get isHeldBack(): boolean {
-    return this.#hasBacklog && this.#slowTakes >= SLOW_TAKES_MIN;
   }
 
   get awaitsSuspect(): boolean {
@@ -188,6 +181,7 @@ export class Taker {
       this.#events.onProgress();
       if (!hasStopping(flight)) await sleep(backoffMs(this.#failures++));
       // There may be no next take to tell the broker that this response was lost.
+      if (flight.hasJoined && !hasStopping(flight)) await this.#giveBack(flight);
       if (hasStopping(flight)) {
         const cancelled = this.#link.cancel(this.#id, this.#sequence, this.#received).catch(() => undefined);
         await (this.#events.hasRivals ? Promise.race([cancelled, sleep(STOP_CANCEL_MS)]) : cancelled);
@@ -195,6 +189,15 @@ export class Taker {
     }
     this.#flight = undefined;
     this.#events.onProgress();
+  }
+
+  /** Tells the broker that a response was lost. It tries until it is heard, or until the worker stops. */
+  async #giveBack(flight: Flight): Promise<void> {
+    while (!hasStopping(flight)) {
+      const error = await this.#link.cancel(this.#id, this.#sequence, this.#received).catch(toMillpondError);
+      if (!error || isVerdict(error)) return;
+      await sleep(backoffMs(this.#failures++));
+    }
   }
 
   /** Sends the take and applies its response. Returns false if the next should wait. */
@@ -229,11 +232,12 @@ export class Taker {
     clearTimeout(flight.stopTimer);
     [flight.waiting, flight.abandoning, this.isSettling] = [undefined, undefined, false];
     this.#leases.conclude(batch, response instanceof Error ? response : response.results);
-    if (batch.length > 0) this.#slowTakes = elapsedMs >= SLOW_TAKE_MS ? this.#slowTakes + 1 : 0;
+    if (batch.length > 0) this.#pace.noteSettling(elapsedMs);
     if (response instanceof Error) {
-      this.#hasBacklog = false;
+      this.#pace.hasBacklog = false;
       this.#share?.conclude(0, false);
-      const isFatal = response.status === 401 || (response.status === 400 && this.#received === 0);
+      const isFirst = this.#received === 0 && !flight.hasJoined;
+      const isFatal = response.status === 401 || (response.status === 400 && isFirst);
       if (isFatal && isVerdict(response)) this.#events.onFatal(response);
       else if (!flight.abortTimer && !flight.stopTimer)
         this.#noteFailure(response, Math.min(elapsedMs, request.wait_ms));
@@ -243,7 +247,7 @@ export class Taker {
     if (elapsedMs >= this.#waitMs) this.#waitMs = Math.min(this.#waitMs + WAIT_STEP_MS, this.#waitMsMax);
     const taken = response.subscriptions.reduce((sum, { messages }) => sum + messages.length, 0);
     this.#isCrowded = !flight.isProbe && count <= taken && taken < claimed;
-    this.#hasBacklog = taken >= Math.min(count, claimed);
+    this.#pace.hasBacklog = taken >= Math.min(count, claimed);
     if (flight.isProbe && taken === 0) this.#probeAt = performance.now() + STALL_MS;
     if (taken > 0 && this.#share?.lacksSlot && !hasStopping(flight))
       await hold(flight, this.#share, response.subscriptions);

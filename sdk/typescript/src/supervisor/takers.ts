@@ -4,18 +4,20 @@
 // is a backlog, a few more takes may join it. They never wait for jobs, and together they ask for no more than is free.
 
 import type { Consumer } from "./consumer.js";
+import { Pace } from "./pace.js";
 import type { Offer, Taker } from "./taker.js";
 
 /** As many as the broker has commits in flight. */
 const TAKES_MAX = 4;
 
 export class Takers {
+  readonly #pace = new Pace();
   readonly #first: Taker;
   readonly #all: Taker[];
 
-  constructor(create: () => Taker) {
-    this.#first = create();
-    this.#all = [this.#first, ...Array.from({ length: TAKES_MAX - 1 }, create)];
+  constructor(create: (pace: Pace) => Taker) {
+    this.#first = create(this.#pace);
+    this.#all = [this.#first, ...Array.from({ length: TAKES_MAX - 1 }, () => create(this.#pace))];
   }
 
   /** A take with settlements is in flight. It does not wait, so further ones can go with the next. */
@@ -35,7 +37,7 @@ export class Takers {
       return;
     }
     for (const taker of busy) taker.offer(room, suspects);
-    if (!room.mayOverlap || !this.#first.isHeldBack || !busy.every((taker) => taker.isJoinable)) return;
+    if (!room.mayOverlap || !this.#pace.isHeldBack || !busy.every((taker) => taker.isJoinable)) return;
     const asked = busy.reduce((sum, taker) => sum + taker.asked(), 0);
     const claims = room.claims
       .map(({ consumer, count }) => ({

@@ -11,6 +11,9 @@ use crate::record::{LoggedSettlement, PublishRecord, Record, RecoveryHint, views
 use crate::state::topic::usage::Usage;
 use crate::state::volatile::forecast::Forecast;
 
+/// More bytes than the publishes in flight can add to the table of producers.
+const PRODUCERS_GROWTH_MAX: u64 = 8 << 20;
+
 impl Queue {
     /// Returns the forecast of a group with one more record, or `None` if that record's effect is not certain.
     ///
@@ -74,7 +77,8 @@ impl Queue {
             let in_flight = earlier.clone().filter_map(|it| it.last_sequences.get(&key).copied());
             let unapplied = group.last_sequences.get(&key).copied().or(in_flight.max());
             last = unapplied.unwrap_or(producer.last);
-            let may_be_evicted = self.producers.bytes() > self.options.dedup_bytes_max / 2;
+            let may_be_evicted =
+                self.producers.bytes() + PRODUCERS_GROWTH_MAX > self.options.dedup_bytes_max;
             let is_current = producer.topic == publish.topic && producer.epoch == publish.epoch;
             if may_be_evicted || !is_current || publish.previous != last {
                 return None;

@@ -70,14 +70,15 @@ impl Queue {
         self.scheduler.expected = Expected::default();
     }
 
-    /// Drops the predictions for the open group that an earlier entry may have outdated. Call it once that is applied.
+    /// Corrects the predictions for the open group after an earlier entry has been applied.
     pub fn revise_expected(&mut self) {
-        let topics = &self.topics;
         let expected = &mut self.scheduler.expected;
         expected.acked.clear();
-        expected
-            .incoming
-            .retain(|id, it| topics.get(id).is_some_and(|topic| topic.next == it.first));
+        for (id, incoming) in &mut expected.incoming {
+            if let Some(topic) = self.topics.get(id) {
+                incoming.move_to(topic.next);
+            }
+        }
     }
 
     /// Reports how many entries are being written ahead of the open group.

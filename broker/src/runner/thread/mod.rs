@@ -520,7 +520,6 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     /// Blocks until no write is in flight, and applies the entries as they become durable.
     fn await_writes(&mut self) -> Result<(), Fatal> {
         while let Some(written) = self.writers.wait_for_next() {
-            self.shard.detect_stall();
             self.finish_write(written)?;
         }
         Ok(())

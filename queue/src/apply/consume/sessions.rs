@@ -557,12 +557,11 @@ impl Queue {
         if session.live.early_starts.is_empty() {
             return;
         }
-        let is_last = session.live.proposed == 0;
         let mut found = Vec::new();
         session.live.early_starts.retain(|clock| {
             let is_found = set_started(&mut sub.leases, id, *clock, StartMode::First) > 0;
             found.extend(is_found.then_some(*clock));
-            !is_found && !is_last
+            !is_found && sub.dispatch.proposed_until(clock.first).is_some()
         });
         session.live.clocks.extend(found);
         let clocks = session.live.clocks.make_contiguous();

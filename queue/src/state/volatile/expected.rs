@@ -43,6 +43,15 @@ pub struct Incoming {
 }
 
 impl Incoming {
+    /// Renumbers the messages from `first` on, because an earlier entry has taken the offsets below that.
+    pub fn move_to(&mut self, first: u64) {
+        let by = first - self.first;
+        let sorted = self.sorted.values_mut().flatten().map(|(offset, _)| offset);
+        for offset in sorted.chain(&mut self.ready).chain([&mut self.first, &mut self.next]) {
+            *offset += by;
+        }
+    }
+
     pub fn average_bytes(&self) -> u64 {
         self.bytes / self.count.max(1)
     }

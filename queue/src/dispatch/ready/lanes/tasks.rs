@@ -14,7 +14,7 @@ use crate::dispatch::ready::Dispatcher;
 use crate::dispatch::ready::probes::Position;
 use crate::limits::QUANTUM;
 use crate::planted::tasks::TaskBug;
-use crate::policy::mix;
+use crate::policy::{due_by, mix};
 use crate::record::KeyHash;
 use crate::state::subscription::lanes::{Lanes, Turn};
 use crate::state::subscription::tasks::{DoubtfulRun, JobKind, TaskChoice, TaskId, Tasks, Worker};
@@ -149,14 +149,16 @@ impl Dispatcher<'_> {
 
     /// Returns whether a pass may deliver although leases are pending. Otherwise each take would wait for the entry in flight.
     ///
-    /// The tables do not count those leases, so no task with a ready job may have a limit or an outage.
+    /// The tables do not count those leases, so no task with a ready job may have a limit or an outage, and no suspect may be due.
     pub(super) fn may_pass_pending_leases(&self) -> bool {
         let lanes = self.sub.lanes.as_deref().filter(|lanes| lanes.layout.is_by_task());
         let Some((lanes, tasks)) = lanes.zip(self.sub.tasks()) else {
             return false;
         };
         let is_free = |(_, key): (Turn, KeyHash)| !tasks.is_restricted(TaskId::of_key(key));
+        let due = (Timestamp(0), 0)..=(due_by(self.now), u64::MAX);
         self.has_entries_in_flight
+            && self.sub.retries.isolated().keys(due).next().is_none()
             && self.sub.dispatch.count < QUANTUM as u64
             && self.sub.outages().next().is_none()
             && lanes.turns_from(Turn::default()).all(is_free)

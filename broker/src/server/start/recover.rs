@@ -105,7 +105,6 @@ fn finish_opening(
     if let Err(error) = shard.log().save_losses() {
         tracing::warn!(%error, "the log's losses could not be noted for later starts");
     }
-    shard.enable_durable_index();
     shard.limit_queue_memory(config.memory.queue_bytes());
     shard.erase_within(config.erasure.within_ms);
     if config.backup.to.is_some() {

@@ -18,7 +18,6 @@ const DELAY_US: u64 = 1_000_000;
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum IndexWrite {
     #[default]
-    Disabled,
     Unneeded,
     Due {
         at_us: u64,
@@ -36,11 +35,6 @@ impl IndexWrite {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Makes the shard write the durable index from now on. Call it once, before the first round.
-    pub fn enable_durable_index(&mut self) {
-        self.maintenance.index_write = IndexWrite::Unneeded;
-    }
-
     pub(super) fn plan_durable_index(&mut self, clock_us: u64, out: &mut Outbox<S>) {
         self.maintenance.index_write = match self.maintenance.index_write {
             IndexWrite::Unneeded if self.log.needs_durable_index() => {

@@ -23,7 +23,6 @@ fn spare_segments_are_preallocated_back_to_back() {
 #[test]
 fn the_durable_index_is_written_a_second_after_a_commit_and_never_while_idle() {
     let mut rig = Rig::new();
-    rig.shard.enable_durable_index();
     let mut writes_at = Vec::new();
     for quarter in 0..60 {
         if quarter < 8 {

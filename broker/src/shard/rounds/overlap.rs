@@ -98,12 +98,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let position = (index.0 - self.log.durable().next().0) as usize;
         let entry = &mut self.pipeline.in_flight[position];
         entry.stats.sync_us = took_us;
+        let ended_us = entry.begun_us + took_us;
         if entry.is_lone {
             self.group_scale.record_commit(entry.stats.bytes, took_us);
-            self.pipeline.pacer.note_lone_write();
+            self.pipeline.pacer.note_lone_write(ended_us);
         } else {
-            let now_us = self.timestamper.clock().boottime_us();
-            self.pipeline.pacer.note_overlapping_write(took_us, self.group_scale.lone_us(), now_us);
+            let lone_us = self.group_scale.lone_us();
+            self.pipeline.pacer.note_overlapping_write(took_us, lone_us, ended_us);
         }
         Ok(())
     }

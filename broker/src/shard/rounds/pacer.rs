@@ -4,8 +4,9 @@
 //!
 //! - **Slow syncs.** Otherwise the hops would cost more than the wait that they save.
 //! - **Company.** Input has arrived during a sync, and writes have overlapped since. A lone client gains nothing.
-//! - **A disk that runs syncs side by side.** On one that does not, a write queues behind the others, and takes much
-//!   longer than a lone one. Overlap then pauses, for twice as long each time.
+//! - **A disk that runs syncs side by side.** On one that does not, a write queues behind the others. It takes much longer
+//!   than a lone one, and ends a whole sync after its predecessor. Overlap then pauses, for twice as long each time.
+//!   Writes that a stall has delayed end together, and so do not count.
 
 use millpond_wal::ENTRIES_IN_FLIGHT_MAX;
 
@@ -41,6 +42,8 @@ pub(in crate::shard) struct Pacer {
     /// The number of lone writes after which overlap ends.
     lone_writes_left: u32,
     score: u32,
+    /// The latest end of a write.
+    written_us: u64,
     /// The length and the end of the last pause.
     pause_us: u64,
     paused_until_us: u64,
@@ -53,27 +56,30 @@ impl Pacer {
     }
 
     /// Notes a write that began with no other in flight.
-    pub fn note_lone_write(&mut self) {
+    pub fn note_lone_write(&mut self, ended_us: u64) {
+        self.written_us = self.written_us.max(ended_us);
         self.lone_writes_left = self.lone_writes_left.saturating_sub(1);
     }
 
     /// Notes a write that began behind others.
-    pub fn note_overlapping_write(&mut self, took_us: u64, lone_us: u64, now_us: u64) {
+    pub fn note_overlapping_write(&mut self, took_us: u64, lone_us: u64, ended_us: u64) {
+        let gap_us = ended_us.saturating_sub(self.written_us);
+        self.written_us += gap_us;
         self.lone_writes_left = LONE_WRITES_MAX;
-        if now_us < self.paused_until_us {
+        if ended_us < self.paused_until_us {
             return;
         }
-        self.score = match took_us > lone_us + lone_us / 2 {
+        self.score = match took_us > lone_us * 3 / 2 && gap_us > lone_us * 3 / 4 {
             true => self.score + QUEUED_SCORE,
             false => self.score.saturating_sub(1),
         };
         if self.score >= SCORE_MAX {
             self.score = 0;
-            self.pause_us = match now_us - self.paused_until_us < PAUSE_US_MAX {
+            self.pause_us = match ended_us - self.paused_until_us < PAUSE_US_MAX {
                 true => (2 * self.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX),
                 false => PAUSE_US_MIN,
             };
-            self.paused_until_us = now_us + self.pause_us;
+            self.paused_until_us = ended_us + self.pause_us;
         }
     }
 
@@ -118,7 +124,7 @@ mod tests {
         assert!(pacer.allows_overlap(LONE_US, 0));
         assert!(!pacer.allows_overlap(100, 0));
         for _ in 0..LONE_WRITES_MAX {
-            pacer.note_lone_write();
+            pacer.note_lone_write(0);
         }
         assert!(!pacer.allows_overlap(LONE_US, 0));
     }
@@ -131,6 +137,7 @@ mod tests {
         for _ in 0..8 {
             for _ in 0..SCORE_MAX / QUEUED_SCORE {
                 assert!(pacer.allows_overlap(LONE_US, now_us));
+                now_us += LONE_US;
                 pacer.note_overlapping_write(2 * LONE_US, LONE_US, now_us);
             }
             assert!(!pacer.allows_overlap(LONE_US, now_us));
@@ -145,8 +152,18 @@ mod tests {
         let mut pacer = busy();
         for nth in 0..1_000_u64 {
             let took_us = if nth.is_multiple_of(5) { 10 * LONE_US } else { LONE_US + 300 };
-            pacer.note_overlapping_write(took_us, LONE_US, nth);
-            assert!(pacer.allows_overlap(LONE_US, nth));
+            pacer.note_overlapping_write(took_us, LONE_US, nth * LONE_US);
+            assert!(pacer.allows_overlap(LONE_US, nth * LONE_US));
+        }
+    }
+
+    #[test]
+    fn writes_that_are_all_slow_but_end_together_do_not_end_the_overlap() {
+        let mut pacer = busy();
+        for nth in 0..1_000_u64 {
+            let ended_us = nth / 4 * 3 * LONE_US;
+            pacer.note_overlapping_write(2 * LONE_US, LONE_US, ended_us);
+            assert!(pacer.allows_overlap(LONE_US, ended_us));
         }
     }
 }

@@ -155,7 +155,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             connections: 0,
             log_bytes: stats.log_bytes,
             segments: stats.segments as u32,
-            // Appends are synchronous, so everything appended is also durable.
             appended: self.log.appended().0,
             durable: self.log.durable().0,
             memory_used: 0,

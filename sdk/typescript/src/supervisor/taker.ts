@@ -57,6 +57,8 @@ interface Flight {
   isProbe: boolean;
   /** It began beside other takes, and so does not wait. */
   hasJoined: boolean;
+  /** It has joined another take, or another has joined it. */
+  hasCompany: boolean;
   /** Set while a take that waits has no response. */
   waiting?: AbortController | undefined;
   /** Set once it is cancelled. It aborts a take that still does not return. */
@@ -136,6 +138,11 @@ export class Taker {
     void this.#take(room, suspects, "joining");
   }
 
+  /** Notes that another take has joined this one. */
+  noteCompany(): void {
+    if (this.#flight) this.#flight.hasCompany = true;
+  }
+
   /** Starts a take for this room, or cancels a waiting one that no longer fits it. */
   offer(room: Offer, suspects: number): void {
     const flight = this.#flight;
@@ -174,14 +181,15 @@ export class Taker {
     const listed = listOf(isProbe ? probes : room.claims, ++this.#sequence);
     const count = isProbe ? 1 : Math.min(room.total, BATCH_MAX);
     const hasJoined = kind === "joining";
-    const flight: Flight = (this.#flight = { listed, count, suspects, generation, isProbe, hasJoined });
+    const flight: Flight = { listed, count, suspects, generation, isProbe, hasJoined, hasCompany: hasJoined };
+    this.#flight = flight;
     if (await this.#exchange(flight)) {
       this.#failures = 0;
     } else {
       this.#events.onProgress();
       if (!hasStopping(flight)) await sleep(backoffMs(this.#failures++));
       // There may be no next take to tell the broker that this response was lost.
-      if (flight.hasJoined && !hasStopping(flight)) await this.#giveBack(flight);
+      if (flight.hasCompany && !hasStopping(flight)) await this.#giveBack(flight);
       if (hasStopping(flight)) {
         const cancelled = this.#link.cancel(this.#id, this.#sequence, this.#received).catch(() => undefined);
         await (this.#events.hasRivals ? Promise.race([cancelled, sleep(STOP_CANCEL_MS)]) : cancelled);

@@ -49,6 +49,8 @@ export class Takers {
     // The broker pays for each take, so a few free slots wait for more.
     if (claims.length === 0 || total * TAKES_MAX < asked) return;
     const idle = this.#all.find((taker) => !taker.isBusy);
-    idle?.join({ ...room, total, claims }, busy.some((taker) => taker.awaitsSuspect) ? 0 : suspects);
+    if (!idle) return;
+    for (const taker of busy) taker.noteCompany();
+    idle.join({ ...room, total, claims }, busy.some((taker) => taker.awaitsSuspect) ? 0 : suspects);
   }
 }

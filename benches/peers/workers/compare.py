@@ -94,6 +94,7 @@ def parse_options() -> argparse.Namespace:
     add("--members", type=int, choices=[1, 3, 5], default=1, help="brokers per cluster, for --clusters (default: 1)")
     add("--seconds", type=positive, default=10, metavar="N", help="the length of a round of --clusters (default: 10)")
     add("--idle-workers", type=positive, default=200, metavar="N", help="for --application (default: 200)")
+    add("--no-idle", action="store_true", help="leave the idle workers out of --application")
     defaults = (
         f"{JOBS}, {PER_REQUEST_JOBS} for --per-request, {MEMORY_JOBS} for --memory, or {CLUSTER_JOBS} per cluster"
     )
@@ -124,17 +125,21 @@ def measure_application(binary: Path, appendfsync: str, options: argparse.Namesp
     for system in (python, typescript, bullmq):
         recoveries.append(measure_recovery(system, options.directory))
         progress(f"{system.name}, after a kill: {recoveries[-1].median_wait_ms} ms")
-    progress(f"starting {options.idle_workers} idle workers of each library, and watching them for about a minute")
-    # Each library has its own broker, and idle workers leave the machine free, so both are measured at once.
-    with ThreadPoolExecutor() as threads:
-        arguments = binary, options.idle_workers, APPLICATION_KINDS, options.directory
-        idle = list(threads.map(lambda system: measure_idle(system, *arguments), (python, typescript)))
+    idle = [] if options.no_idle else measure_idle_workers([python, typescript], binary, options)
     report = {
         "comparisons": [asdict(one) for one in comparisons],
         "recovery": [asdict(one) for one in recoveries],
         "idle": [asdict(one) for one in idle],
     }
     return report, "\n\n".join([comparison_table(comparisons), recovery_table(recoveries), idle_table(idle)])
+
+
+def measure_idle_workers(systems: Sequence[System], binary: Path, options: argparse.Namespace) -> list[Idle]:
+    progress(f"starting {options.idle_workers} idle workers of each library, and watching them for about a minute")
+    # Each library has its own broker, and idle workers leave the machine free, so both are measured at once.
+    with ThreadPoolExecutor() as threads:
+        arguments = binary, options.idle_workers, APPLICATION_KINDS, options.directory
+        return list(threads.map(lambda system: measure_idle(system, *arguments), systems))
 
 
 def compare(

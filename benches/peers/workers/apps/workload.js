@@ -21,6 +21,8 @@ export function* batches() {
 /** Returns the seconds of a clock that all processes share. */
 const now = () => Number(process.hrtime.bigint()) / 1e9;
 
+export const nowMs = () => 1000 * now();
+
 /**
  * Sends JOBS jobs, one per request and ten a second. Each holds the time of its send.
  * @param {(data: { at: number }) => Promise<unknown>} send

@@ -1,0 +1,119 @@
+// One interface to Millpond, BullMQ and NATS JetStream, for the loads in questions.js. Each keeps its finished jobs.
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { redisOptions, serverUrl } from "./workload.js";
+
+/**
+ * @typedef {{ id: string, at: number, text: string }} Data
+ * @typedef {(data: Data) => Promise<"done" | "retry">} Handler
+ * @typedef {object} Queue
+ * @property {(data: Data) => Promise<unknown>} send Resolves once the job is stored.
+ * @property {(batch: Data[]) => Promise<unknown>} sendMany Takes 2 to 1,000 jobs.
+ * @property {(handler: Handler) => Promise<unknown>} work
+ */
+
+export const RETRY_DELAY_MS = 1000;
+const SEND_TIMEOUT_MS = 60_000;
+const urls = serverUrl.split(",");
+
+/** @type {(name: string, slots: number) => Promise<Queue>} */
+async function millpond(name, slots) {
+  const { Millpond, Retry } = await import("millpond");
+  const app = new Millpond({ api: urls, concurrency: slots });
+  await app.request("GET", "/v1/whoami");
+  const task = app.queue(name).task("job");
+  return {
+    send: (data) => task.send(data),
+    sendMany: (batch) => task.sendMany(batch),
+    async work(handler) {
+      task.work(async (job) => {
+        const outcome = await handler(/** @type {Data} */ (job.data));
+        if (outcome === "retry") throw new Retry("it fails once", { after: RETRY_DELAY_MS });
+      });
+    },
+  };
+}
+
+/** @type {(name: string, slots: number) => Promise<Queue>} */
+async function bullmq(name, slots) {
+  const { Queue, Worker } = await import("bullmq");
+  const connection = redisOptions();
+  const defaultJobOptions = { attempts: 2, backoff: { type: "fixed", delay: RETRY_DELAY_MS } };
+  const queue = new Queue(name, { connection, defaultJobOptions });
+  await queue.waitUntilReady();
+  return {
+    send: (data) => queue.add("job", data),
+    sendMany: (batch) => queue.addBulk(batch.map((data) => ({ name: "job", data }))),
+    async work(handler) {
+      const run = async (/** @type {{ data: Data }} */ job) => {
+        if ((await handler(job.data)) === "retry") throw new Error("it fails once");
+      };
+      await new Worker(name, run, { connection, concurrency: slots }).on("error", console.error).waitUntilReady();
+    },
+  };
+}
+
+/** @type {(name: string, slots: number) => Promise<Queue>} */
+async function nats(name, slots) {
+  const { connect, nanos } = await import("@nats-io/transport-node");
+  const { AckPolicy, jetstreamManager } = await import("@nats-io/jetstream");
+  const connection = await connect({ servers: urls, reconnectTimeWait: 100, maxReconnectAttempts: -1 });
+  const manager = await jetstreamManager(connection, { checkAPI: false });
+  const stream = manager.jetstream();
+  await persist(() => manager.streams.add({ name, subjects: [name], num_replicas: urls.length, allow_atomic: true }));
+  // In a cluster, only a timeout tells a sender that the leader is gone.
+  const timeout = urls.length > 1 ? 500 : SEND_TIMEOUT_MS;
+  return {
+    send: (data) => persist(() => stream.publish(name, JSON.stringify(data), { msgID: data.id, timeout })),
+    // An atomic batch shares its syncs, while pipelined publishes take one each.
+    async sendMany(batch) {
+      const [first, ...rest] = batch.map((data) => JSON.stringify(data));
+      const last = rest.pop();
+      const atomic = await stream.startBatch(name, first, { timeout: SEND_TIMEOUT_MS });
+      for (const payload of rest) atomic.add(name, payload);
+      return atomic.commit(name, last, { timeout: SEND_TIMEOUT_MS });
+    },
+    async work(handler) {
+      // A job that waits for its retry counts as pending, so the default limit would stop the others.
+      const config = {
+        durable_name: "run",
+        ack_policy: AckPolicy.Explicit,
+        ack_wait: nanos(5000),
+        max_ack_pending: -1,
+      };
+      await persist(() => manager.consumers.add(name, config));
+      const consumer = await stream.consumers.get(name, "run");
+      const messages = (await consumer.consume({ max_messages: slots, expires: 2000 }))[Symbol.asyncIterator]();
+      const runSlot = async () => {
+        for (let next = await messages.next(); !next.done; next = await messages.next()) {
+          if ((await handler(next.value.json())) === "retry") next.value.nak(RETRY_DELAY_MS);
+          else next.value.ack();
+        }
+      };
+      for (let slot = 0; slot < slots; slot++) void runSlot();
+    },
+  };
+}
+
+/**
+ * Repeats a request to NATS, which fails while a cluster has no leader.
+ * @param {() => Promise<unknown>} request
+ */
+async function persist(request) {
+  const deadline = Date.now() + SEND_TIMEOUT_MS;
+  for (;;) {
+    try {
+      return await request();
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+      await sleep(20);
+    }
+  }
+}
+
+/** Opens a queue of the system that SYSTEM names, on a client of its own. */
+export function open(name = "jobs", slots = 1) {
+  const connect = new Map(Object.entries({ millpond, bullmq, nats })).get(process.env.SYSTEM ?? "");
+  if (!connect) throw new Error(`there is no system ${process.env.SYSTEM}`);
+  return connect(name, slots);
+}

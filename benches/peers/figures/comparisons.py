@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from tables import Comparison, Measure, Row, Spread
+from tables import Comparison, Measure, Row, Spread, higher, lower
 
 SERVERS = {
     "redis": "Redis {} streams",
@@ -16,54 +16,129 @@ SERVERS = {
     "iggy": "Iggy {}",
 }
 WAITS = ["median_wait_ms", "longest_wait_ms"]
-# A measure, with the workload and the field of millpond-peers that hold it.
+# A measure, with the part and the figure that hold it, or with the workload and the field of millpond-peers.
 Column = tuple[Measure, str, str]
+# By the name that the template has for the table: its title and its columns.
+QUESTIONS: dict[str, tuple[str, list[Column]]] = {
+    "send": (
+        "the time of one job",
+        [
+            (lower("send, median ms"), "questions", "send_p50_ms"),
+            (lower("send, p99 ms"), "questions", "send_p99_ms"),
+            (lower("to its handler, median ms"), "questions", "handler_p50_ms"),
+            (lower("to its handler, p99 ms"), "questions", "handler_p99_ms"),
+        ],
+    ),
+    "rate": (
+        "one job per request",
+        [
+            (higher("jobs a second"), "questions", "jobs_per_s"),
+            (higher("jobs a second with one sync at a time"), "serial", "jobs_per_s"),
+            (higher("jobs a second with a p99 under 50 ms"), "questions", "peak_per_s"),
+        ],
+    ),
+    "slots": ("a worker's slots", [(higher("busy, %"), "questions", "busy_percent")]),
+    "beside_import": (
+        "beside an import",
+        [
+            (lower("send, median ms"), "questions", "beside_import_p50_ms"),
+            (lower("send, p99 ms"), "questions", "beside_import_p99_ms"),
+            (higher("jobs imported a second"), "questions", "imported_per_s"),
+        ],
+    ),
+    "cluster": (
+        "a cluster",
+        [
+            (higher("jobs a second"), "cluster", "jobs_per_s"),
+            (lower("send, median ms"), "cluster", "send_p50_ms"),
+            (lower("send, p99 ms"), "cluster", "send_p99_ms"),
+            (lower("failover, ms"), "cluster", "failover_ms"),
+            (lower("catch-up, s"), "cluster", "catch_up_s"),
+        ],
+    ),
+    "backlog": (
+        "a large backlog",
+        [
+            (lower("restart, s"), "backlog", "restart_s"),
+            (lower("drain, s"), "backlog", "drain_s"),
+            (lower("memory, MiB"), "backlog", "backlog_memory_mib"),
+            (lower("disk space, MiB"), "backlog", "backlog_disk_mib"),
+        ],
+    ),
+    "storm": (
+        "retries in a storm",
+        [
+            (lower("median lateness, ms"), "questions", "lateness_p50_ms"),
+            (lower("p99 lateness, ms"), "questions", "lateness_p99_ms"),
+        ],
+    ),
+    "costs": (
+        "a million jobs",
+        [
+            (lower("server CPU, s"), "questions", "cpu_s_per_million"),
+            (lower("syncs"), "questions", "syncs_per_million"),
+            (lower("written, MiB"), "questions", "written_mib_per_million"),
+        ],
+    ),
+}
+FAST: list[Column] = [
+    (higher("jobs a second"), "fast", "jobs_per_s"),
+    (lower("server CPU for a million jobs, s"), "fast", "cpu_s_per_million"),
+]
 RETRIES: list[Column] = [
-    (Measure("jobs a second", "higher"), "fail_once", "per_second"),
-    (Measure("median lateness, ms", "lower"), "redelivery", "p50_us"),
-    (Measure("p99 lateness, ms", "lower"), "redelivery", "p99_us"),
+    (higher("jobs a second"), "fail_once", "per_second"),
+    (lower("median lateness, ms"), "redelivery", "p50_us"),
+    (lower("p99 lateness, ms"), "redelivery", "p99_us"),
 ]
 RATES: list[Column] = [
-    (Measure("1 KiB published a second", "higher"), "publish_1k", "per_second"),
-    (Measure("128 B published a second", "higher"), "publish_128", "per_second"),
-    (Measure("1 KiB consumed a second", "higher"), "consume_ack_1k", "per_second"),
+    (higher("1 KiB published a second"), "publish_1k", "per_second"),
+    (higher("128 B published a second"), "publish_128", "per_second"),
+    (higher("1 KiB consumed a second"), "consume_ack_1k", "per_second"),
 ]
 LATENCY: list[Column] = [
-    (Measure("median latency, ms", "lower"), "end_to_end", "p50_us"),
-    (Measure("p99 latency, ms", "lower"), "end_to_end", "p99_us"),
-    (Measure("memory, MiB", "lower"), "end_to_end", "server_anon_mib"),
+    (lower("median latency, ms"), "end_to_end", "p50_us"),
+    (lower("p99 latency, ms"), "end_to_end", "p99_us"),
+    (lower("memory, MiB"), "end_to_end", "server_anon_mib"),
 ]
 
 
-def requests(report: Any) -> Comparison:
-    rounds = {(load["system"], (load["disk"], load["clients"])): load["rounds"] for load in report["loads"]}
-    columns = [
-        (Measure("jobs a second", "higher"), ("real", "separate"), "jobs_per_s"),
-        (Measure("server CPU per job, µs", "lower"), ("real", "separate"), "cpu_us_per_job"),
-        (Measure("jobs a second with 3 ms syncs", "higher"), ("3 ms syncs", "separate"), "jobs_per_s"),
-        (Measure("jobs a second from one shared client", "higher"), ("real", "shared"), "jobs_per_s"),
-    ]
-    return _single_jobs("one job per request", rounds, columns)
+def questions(title: str, reports: Mapping[str, Any], columns: Sequence[Column]) -> Comparison:
+    """A column names its part and its figure. The first column's part lists the systems, with Millpond first."""
 
+    def spread(system: Any, part: str, figure: str) -> Spread | None:
+        same = next(
+            other
+            for other in reports[part]["systems"]
+            if other["name"] == system["name"] and other["syncs"] == system["syncs"]
+        )
+        values = [one[figure] for one in same["rounds"] if figure in one]
+        return Spread.of(values) if values else None
 
-def rust(report: Any) -> Comparison:
-    rounds = {(load["name"], (load["clients"], load["slots"])): load["rounds"] for load in report["loads"]}
-    columns = [
-        (Measure("jobs a second", "higher"), ("separate", 32), "jobs_per_s"),
-        (Measure("server CPU per job, µs", "lower"), ("separate", 32), "cpu_us_per_job"),
-        (Measure("jobs a second from one shared client", "higher"), ("shared", 32), "jobs_per_s"),
-        (Measure("jobs a second with 1,024 slots", "higher"), ("separate", 1024), "jobs_per_s"),
-        (Measure("jobs a second with 1,024 slots and a shared client", "higher"), ("shared", 1024), "jobs_per_s"),
-    ]
-    return _single_jobs("one job per request in Rust", rounds, columns)
-
-
-def groups(report: Any) -> Comparison:
-    own, peer = (
-        Row(system, True, [Spread.of(report["parts"] / seconds for seconds in rounds)])
-        for system, rounds in report["seconds"].items()
+    own, *peers = (
+        Row(system["name"], system["syncs"], [spread(system, part, figure) for _, part, figure in columns])
+        for system in reports[columns[0][1]]["systems"]
     )
-    return Comparison("a group", [Measure("parts a second", "higher")], own, [peer])
+    return Comparison(title, [measure for measure, _, _ in columns], own, peers)
+
+
+def rust(title: str, report: Any, serial: Any = None) -> Comparison:
+    """Has a column for the disk that syncs one at a time, if that part's report is given."""
+    columns = [
+        (higher("jobs a second"), report, "separate", "jobs_per_s"),
+        (higher("jobs a second from one shared client"), report, "shared", "jobs_per_s"),
+        *([(higher("jobs a second with one sync at a time"), serial, "separate", "jobs_per_s")] if serial else []),
+        (lower("server CPU per job, µs"), report, "separate", "cpu_us_per_job"),
+    ]
+
+    def spread(name: str, source: Any, clients: str, field: str) -> Spread:
+        load = next(load for load in source["loads"] if load["name"] == name and load["clients"] == clients)
+        return Spread.of(one[field] for one in load["rounds"])
+
+    own, *peers = (
+        Row(name, True, [spread(name, source, clients, field) for _, source, clients, field in columns])
+        for name in dict.fromkeys(load["name"] for load in report["loads"])
+    )
+    return Comparison(title, [measure for measure, *_ in columns], own, peers)
 
 
 def workers(report: Any) -> list[Comparison]:
@@ -79,7 +154,7 @@ def celery(report: Any) -> list[Comparison]:
 
 def recovery(report: Any) -> list[Comparison]:
     """Compares each library with BullMQ, which comes last."""
-    measures = [Measure("median wait, ms", "lower"), Measure("longest wait, ms", "lower")]
+    measures = [lower("median wait, ms"), lower("longest wait, ms")]
     *libraries, bullmq = (
         Row(it["system"], True, [Spread.of([it[name]]) for name in WAITS]) for it in report["recovery"]
     )
@@ -99,36 +174,29 @@ def servers(title: str, report: Any, columns: list[Column]) -> Comparison:
     return Comparison(title, [measure for measure, _, _ in columns], own, [row for row in rows if row is not own])
 
 
-def gaps(report: Any, peers: Iterable[str], subject: str) -> list[str]:
+def gaps(report: Any, peers: Iterable[str]) -> list[str]:
     """Returns a sentence for each peer that was left out, or that failed in some rounds."""
     sentences = []
     for peer in peers:
         name, rows = SERVERS[peer].replace(" {}", ""), [row for row in report["results"] if row["server"] == peer]
         if not rows:
-            sentences.append(f"{name} was not measured as {subject}.")
+            sentences.append(f"{name} was not measured on the fast disk.")
         elif failed := sum(len(row["failures"]) for row in rows):
-            sentences.append(
-                f"As {subject}, {name} failed in {failed} of its measurements. Its figures come from the others."
-            )
+            sentences.append(f"On the fast disk, {name} failed in {failed} of its measurements.")
     return sentences
 
 
-def _single_jobs(
-    title: str, rounds: Mapping[tuple[str, Any], Any], columns: Sequence[tuple[Measure, Any, str]]
-) -> Comparison:
-    """`rounds` is keyed by system and case, with Millpond first. A column names its case and its field."""
-    own, *peers = (
-        Row(system, True, [Spread.of(one[field] for one in rounds[system, case]) for _, case, field in columns])
-        for system in dict.fromkeys(system for system, _ in rounds)
-    )
-    return Comparison(title, [measure for measure, _, _ in columns], own, peers)
+def failed_rounds(report: Any) -> list[str]:
+    """Returns the names of the peers that lack one of Millpond's figures in some round of the questions."""
+    own, *peers = report["systems"]
+    return [peer["name"] for peer in peers if any(own["rounds"][0].keys() - one.keys() for one in peer["rounds"])]
 
 
 def _worker_pair(title: str, pair: Any) -> Comparison:
     def row(result: Any) -> Row:
         return Row(result["system"], True, [Spread.of(result["jobs_per_s"]), Spread.of(result["memory_mib"])])
 
-    measures = [Measure("jobs a second", "higher"), Measure("worker's memory, MiB", "lower")]
+    measures = [higher("jobs a second"), lower("worker's memory, MiB")]
     return Comparison(title, measures, row(pair["millpond"]), [row(pair["peer"])])
 
 

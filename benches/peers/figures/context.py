@@ -5,10 +5,13 @@ import os
 import platform
 import re
 import subprocess
+import time
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from statistics import median
+from tempfile import TemporaryFile
 from typing import Self
 
 from processes import MeasurementError
@@ -76,6 +79,18 @@ class CpuTimes:
 
     def stolen_percent(self) -> float:
         return round(100 * self.stolen / max(self.total, 1), 1)
+
+
+def real_sync_ms(directory: Path) -> float:
+    """Returns the median time to overwrite and sync 4 KiB, without a simulated delay."""
+    times_ms = []
+    with TemporaryFile(dir=directory) as file:
+        for _ in range(50):
+            began = time.perf_counter()
+            os.pwrite(file.fileno(), bytes(4096), 0)
+            os.fdatasync(file.fileno())
+            times_ms.append(1000 * (time.perf_counter() - began))
+    return median(times_ms)
 
 
 def check_source(root: Path, binary: Path, written: Iterable[Path]) -> None:

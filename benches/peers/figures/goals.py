@@ -31,25 +31,28 @@ def report(reports: Mapping[str, Any]) -> str:
     return table(["figure", "measured", "goal", "result"], lines)
 
 
-def _rounds(report: Any, system: str, case: Mapping[str, object]) -> Any:
-    # The bench of Rust has a short key in `system`, and the name apart.
-    loads = (load for load in report["loads"] if case.items() <= load.items())
-    return next(load["rounds"] for load in loads if load.get("name", load.get("system")).startswith(system))
+def _rust_rounds(report: Any, system: str, clients: str) -> Any:
+    return next(load["rounds"] for load in report["loads"] if load["system"] == system and load["clients"] == clients)
 
 
-def _over(peer: str, **case: object) -> Callable[[Any], float]:
-    """Reads the median of the rounds' ratios, for one job per request."""
+def _median_ratio(own: Any, peer: Any) -> float | None:
+    """Leaves out the rounds in which the peer has failed."""
+    pairs = zip(own, peer, strict=True)
+    ratios = [one["jobs_per_s"] / other["jobs_per_s"] for one, other in pairs if "jobs_per_s" in other]
+    return float(median(ratios)) if ratios else None
 
-    def read(report: Any) -> float:
-        pairs = zip(_rounds(report, "Millpond", case), _rounds(report, peer, case), strict=True)
-        return float(median(own["jobs_per_s"] / other["jobs_per_s"] for own, other in pairs))
 
-    return read
+def _rust_over(peer: str, clients: str) -> Callable[[Any], float | None]:
+    return lambda report: _median_ratio(_rust_rounds(report, "millpond", clients), _rust_rounds(report, peer, clients))
+
+
+def _over_bullmq(report: Any) -> float | None:
+    own, *peers = report["systems"]
+    return _median_ratio(own["rounds"], next(peer["rounds"] for peer in peers if peer["name"].startswith("BullMQ")))
 
 
 def _count(field: str) -> Callable[[Any], float]:
-    case = {"clients": "separate", "slots": 32}
-    return lambda report: float(median(one[field] for one in _rounds(report, "Millpond", case)))
+    return lambda report: float(median(one[field] for one in _rust_rounds(report, "millpond", "separate")))
 
 
 def _over_server(peer: str, workload: str) -> Callable[[Any], float | None]:
@@ -61,19 +64,15 @@ def _over_server(peer: str, workload: str) -> Callable[[Any], float | None]:
     return read
 
 
-def _share(workload: str) -> Callable[[Any], float]:
-    return lambda report: float(report["headlines"][workload]["program_ratio"]["median"])
-
-
 GOALS = [
-    Goal("Rust over apalis, 32 jobs", "at least", 1.2, "rust", _over("apalis", clients="separate", slots=32)),
-    Goal("Rust over apalis, 1,024 jobs", "at least", 1.1, "rust", _over("apalis", clients="separate", slots=1024)),
-    Goal("Node over BullMQ, 64 clients", "at least", 1.5, "requests", _over("BullMQ", disk="real", clients="separate")),
-    Goal("Node over BullMQ, one client", "at least", 2.5, "requests", _over("BullMQ", disk="real", clients="shared")),
-    Goal("packets per job in Rust", "at most", 2.4, "rust", _count("packets_per_job")),
-    Goal("syncs per job in Rust", "at most", 0.11, "rust", _count("syncs_per_job")),
-    Goal("consuming 1 KiB, over NATS", "at least", 1.6, "servers", _over_server("nats", "consume_ack_1k")),
-    Goal("publishing 128 B, over Redis", "at least", 2, "servers", _over_server("redis", "publish_128")),
-    Goal("consuming 1 KiB, over the baseline program", "at least", 0.7, "rates", _share("consume_ack_1k")),
-    Goal("publishing 128 B, over the baseline program", "at least", 0.7, "rates", _share("publish_128")),
+    Goal("Rust over apalis", "at least", 2, "rust", _rust_over("apalis", "separate")),
+    Goal("Rust over apalis, one client", "at least", 2, "rust", _rust_over("apalis", "shared")),
+    Goal("Rust over a bare Redis stream", "at least", 1.1, "rust", _rust_over("stream", "separate")),
+    Goal("Node over BullMQ", "at least", 2, "questions", _over_bullmq),
+    Goal("fast disk: Rust over apalis", "at least", 1.6, "rust-fast", _rust_over("apalis", "separate")),
+    Goal("fast disk: Node over BullMQ", "at least", 1.5, "fast", _over_bullmq),
+    Goal("fast disk: packets per job in Rust", "at most", 2.4, "rust-fast", _count("packets_per_job")),
+    Goal("fast disk: syncs per job in Rust", "at most", 0.11, "rust-fast", _count("syncs_per_job")),
+    Goal("fast disk: consuming 1 KiB, over NATS", "at least", 1.6, "servers", _over_server("nats", "consume_ack_1k")),
+    Goal("fast disk: publishing 128 B, over Redis", "at least", 2, "servers", _over_server("redis", "publish_128")),
 ]

@@ -17,7 +17,7 @@ import goals
 import pages
 import tools
 from command import directory_on_disk, progress, run_main
-from context import ROOT, Context, CpuTimes, check_source
+from context import ROOT, Context, CpuTimes, check_source, real_sync_ms
 from parts import PARTS, Part
 from processes import MeasurementError
 
@@ -65,7 +65,7 @@ def parse_options() -> argparse.Namespace:
     add("--profile", choices=[*OPTIMIZED, "dev"], help=text)
     text = f"measure this part alone, even if it has results; may be repeated ({', '.join(names)})"
     add("--only", action="append", choices=names, metavar="PART", help=text)
-    text = f"leave this server out of the parts servers and clusters; may be repeated ({', '.join(peers)})"
+    text = f"leave this server out of the part servers; may be repeated ({', '.join(peers)})"
     add("--without", action="append", default=[], choices=peers, metavar="PEER", help=text)
     text = "also measure this server of Apache Iggy 0.8, which the run cannot install"
     add("--iggy-server", dest="iggy", type=Path, metavar="FILE", help=text)
@@ -75,7 +75,7 @@ def parse_options() -> argparse.Namespace:
     step("--prepare", action="store_true", help="only install and build what the run needs")
     step("--render", action="store_true", help="only write the pages, from the kept results")
     add("--trial", action="store_true", help="accept any tree and binary, and write only under target/figures")
-    add("--quick", action="store_true", help="a trial with the smallest sizes")
+    add("--quick", action="store_true", help="a trial with the smallest sizes, and fewer peers")
     options = parser.parse_args()
     if options.render:
         return options
@@ -83,6 +83,8 @@ def parse_options() -> argparse.Namespace:
         parser.error("BINARY must be a file, such as target/release/millpond")
     if options.iggy and not options.iggy.is_file():
         parser.error(f"there is no server at {options.iggy}")
+    if options.quick:
+        options.without, options.iggy = [*peers, "iggy"], None
     options.iggy = options.iggy and options.iggy.resolve()
     options.binary, options.directory = options.binary.resolve(), options.directory.resolve()
     built_in = options.binary.parent.name
@@ -128,11 +130,12 @@ def measure(part: Part, program: Path, options: argparse.Namespace) -> dict[str,
     with directory_on_disk(options.directory) as directory:
         # PostgreSQL may run as another user.
         directory.chmod(0o711)
+        sync_ms = real_sync_ms(directory)
         arguments = part.arguments(options.binary, directory, options.without, options.iggy, is_quick=options.quick)
-        report = part.parse(*tools.run([str(program), *arguments]))
+        report = part.parse(*tools.run([*part.conditions, str(program), *arguments]))
     seconds, stolen = round(time.monotonic() - began), CpuTimes.now().since(before).stolen_percent()
     progress(f"{part.name} took {seconds} s")
-    return {"arguments": arguments, "seconds": seconds, "stolen_percent": stolen, "report": report}
+    return {"arguments": arguments, "seconds": seconds, "stolen_percent": stolen, "sync_ms": sync_ms, "report": report}
 
 
 def missing(results: Path) -> list[str]:

@@ -5,70 +5,66 @@ import re
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
+from statistics import median
 from string import Template
 from typing import Any
 
 import chart
 import comparisons
 from context import Context
-from parts import PARTS
+from parts import ROUND_TRIP_US, SERVERS, SYNC_US
 from processes import MeasurementError
-from tables import Comparison, Spread, listed, number, peers_ahead, side_by_side, table
+from tables import Comparison, beside_best_peers, listed, number, peers_ahead, side_by_side, table
 
 PAGE, CHART, README = Path("docs/reference/performance.md"), Path("docs/reference/comparison.svg"), Path("README.md")
 WRITTEN = [PAGE, CHART, README]
 # The README's two places for figures: one item of its limits, and the body of one section.
-README_LIMIT = re.compile(r"^- .*performance\.md#the-cost-of-features.*\n(?:  .*\n)*", re.MULTILINE)
+README_LIMIT = re.compile(r"^- .*performance\.md#.*\n(?:  .*\n)*", re.MULTILINE)
 README_SECTION = re.compile(r"(?<=^## Performance\n\n).*?(?=\n^## )", re.MULTILINE | re.DOTALL)
-FEATURES = {
-    "cost_retries": ("a retry", "a delivery, its nack, the retry and its ack"),
-    "cost_idempotency": ("idempotency keys", "publishing with a new key each time, and consuming"),
-    "cost_fair": ("fair sharing", "publishing and consuming over 10,000 keys"),
-    "cost_order": ("key order", "publishing and consuming over 10,000 keys"),
-}
-FAULTS = {"kill": "the leader is killed", "stop": "the leader freezes", "transfer": "a planned transfer"}
 
 
 def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[Path, str]:
     """Returns the text of each of the `WRITTEN` files."""
     reports = {name: part["report"] for name, part in measured.items()}
-    requests, rust = comparisons.requests(reports["requests"]), comparisons.rust(reports["rust"])
+    asked = {
+        name: comparisons.questions(title, reports, columns) for name, (title, columns) in comparisons.QUESTIONS.items()
+    }
+    rust = comparisons.rust("one job per request in Rust", reports["rust"], reports["rust-serial"])
     workers, recovery = comparisons.workers(reports["workers"]), comparisons.recovery(reports["workers"])
-    celery, groups = comparisons.celery(reports["celery"]), comparisons.groups(reports["groups"])
-    retries = comparisons.servers("retries", reports["servers"], comparisons.RETRIES)
-    batches = comparisons.servers("batches", reports["servers"], comparisons.RATES)
-    latency = comparisons.servers("a steady load", reports["servers"], comparisons.LATENCY)
-    clusters = comparisons.servers("clusters", reports["clusters"], comparisons.RATES)
-    compared = [requests, rust, *workers, *recovery, *celery, groups, retries, batches, latency, clusters]
+    celery = comparisons.celery(reports["celery"])
+    fast_rust = comparisons.rust("tasks in Rust", reports["rust-fast"])
+    fast = [
+        comparisons.questions("tasks in TypeScript", reports, comparisons.FAST),
+        _only(fast_rust, "apalis"),
+        replace(_only(fast_rust, "Redis"), title="the same, against no retries"),
+        comparisons.servers("retries", reports["servers"], comparisons.RETRIES),
+        comparisons.servers("batches", reports["servers"], comparisons.RATES),
+        comparisons.servers("a steady load", reports["servers"], comparisons.LATENCY),
+    ]
+    slow = [*asked.values(), rust, *workers, *recovery, *celery]
     headlines = [
-        _headline("tasks in TypeScript, one job per request", requests, "BullMQ"),
-        _headline("tasks in Rust, one job per request", rust, "apalis"),
-        _headline("the same, against a bare stream without retries", rust, "Redis"),
-        _headline("topics, publishing 1 KiB in batches", batches),
-        _headline("topics, when every message fails once", retries),
+        _headline("a send, median ms", asked["send"], 0),
+        _headline("from a send to its handler, p99 ms", asked["send"], 3),
+        _headline("jobs a second in TypeScript, one per request", asked["rate"], 0),
+        _headline("the same in Rust", _only(rust, "apalis"), 0),
+        _headline("the same, against a bare stream without retries", _only(rust, "Redis"), 0),
+        _headline("a cluster's failover, ms", asked["cluster"], 3),
     ]
     values = {
-        "requests": side_by_side(requests),
+        **{name: side_by_side(comparison) for name, comparison in asked.items()},
         "rust": side_by_side(rust),
         "workers": side_by_side(*workers),
         "recovery": _beside_one_peer(recovery),
         "celery": _beside_one_peer(celery),
-        "groups": side_by_side(groups),
-        "group_parts": number(reports["groups"]["parts"]),
-        "retries": side_by_side(retries),
-        "batches": side_by_side(batches),
-        "latency": side_by_side(latency),
-        "clusters": side_by_side(clusters),
-        "headlines": table(["jobs or messages a second", "Millpond", "peer"], headlines),
-        **_ahead(compared),
+        "fast": beside_best_peers(fast),
+        "headlines": table(["measure", "Millpond", "peer"], headlines),
+        "backlog_jobs": number(reports["backlog"]["backlog"]),
+        "drain_max_s": number(4 * reports["backlog"]["seconds"]),
+        "storm_jobs": number(1000 * reports["questions"]["seconds"]),
+        "downtime_s": number(3 * reports["cluster"]["seconds"]),
+        "send_ms": number(asked["send"].own_value(0).median),
+        **_ahead([*slow, *(replace(one, title=f"fast disk, {one.title}") for one in fast)]),
         **_context(context, measured),
-        **_application(reports["requests"], reports["workers"]),
-        **_task_outage(reports["tasks"]["outage"]),
-        **_rates(reports["rates"]),
-        **_costs(reports["costs"], reports["tasks"]["batches"]),
-        **_outage(reports["outage"]),
-        **_faults(reports["clusters"]["cluster"]),
-        **_outbox_and_push(reports["outbox"], reports["push"]),
     }
 
     def fill(name: str) -> str:
@@ -76,24 +72,31 @@ def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[P
 
     return {
         PAGE: fill("performance.md.in"),
-        CHART: chart.draw([requests, rust, retries, batches]),
+        CHART: chart.draw([asked["rate"], rust, asked["slots"], asked["cluster"]]),
         README: update_readme(readme, fill("readme-limit.md.in"), fill("readme-section.md.in")),
     }
 
 
 def update_readme(readme: str, limit: str, section: str) -> str:
-    for name, pattern, text in [("limit about retries", README_LIMIT, limit), ("Performance", README_SECTION, section)]:
+    for name, pattern, text in [
+        ("limit that links to the performance page", README_LIMIT, limit),
+        ("Performance", README_SECTION, section),
+    ]:
         if not (found := pattern.search(readme)):
             raise MeasurementError(f"the README has no {name} that matches {pattern.pattern}")
         readme = readme[: found.start()] + text + readme[found.end() :]
     return readme
 
 
-def _headline(name: str, comparison: Comparison, prefix: str = "") -> list[str]:
-    """Sets the first measure beside that of the strongest synced peer whose name has the prefix, without versions."""
-    ranked = comparison.ranked(0, syncs=True)
-    peers = [(re.sub(r" \d\S*| on Redis.*", "", peer), value) for peer, value in ranked if peer.startswith(prefix)]
-    return [name, number(comparison.own_value(0).median), listed(peers[:1]) or "not measured"]
+def _headline(name: str, comparison: Comparison, column: int) -> list[str]:
+    """Sets a measure beside that of the best synced peer, without versions."""
+    ranked = comparison.ranked(column, syncs=True)
+    peers = [(re.sub(r" \d\S*| on Redis.*", "", peer), value) for peer, value in ranked]
+    return [name, number(comparison.own_value(column).median), listed(peers[:1]) or "not measured"]
+
+
+def _only(comparison: Comparison, prefix: str) -> Comparison:
+    return replace(comparison, peers=[peer for peer in comparison.peers if peer.name.startswith(prefix)])
 
 
 def _beside_one_peer(compared: list[Comparison]) -> str:
@@ -115,85 +118,14 @@ def _context(context: Context, measured: Mapping[str, Any]) -> dict[str, str]:
     remarks = []
     if stolen := math.ceil(max(part["stolen_percent"] for part in measured.values())):
         remarks.append(f"The host withheld up to {stolen}% of the CPU time during a part of the run.")
-    peers = {part.name: part.peers for part in PARTS}
-    gaps = comparisons.gaps(measured["servers"]["report"], peers["servers"], "a single server")
-    remarks += gaps + comparisons.gaps(measured["clusters"]["report"], peers["clusters"], "a cluster")
-    machine = "a virtual machine" if context.is_virtual else "a machine"
-    values = {name: str(value) for name, value in asdict(context).items()}
-    return values | {
-        "machine": machine,
+    asked = (part["report"] for part in measured.values() if "systems" in part["report"])
+    failing = sorted({name for report in asked for name in comparisons.failed_rounds(report)})
+    remarks += [f"{name} failed in some rounds. Its figures come from the others." for name in failing]
+    remarks += comparisons.gaps(measured["servers"]["report"], SERVERS)
+    return {name: str(value) for name, value in asdict(context).items()} | {
+        "machine": "a virtual machine" if context.is_virtual else "a machine",
         "remarks": "".join(f"\n- {remark}" for remark in remarks),
-        "gaps": "".join(f"\n{gap}" for gap in gaps),
-    }
-
-
-def _application(requests: Any, workers: Any) -> dict[str, str]:
-    idle = workers["idle"]
-    return {
-        "syncs_to_delivery": str(requests["syncs_to_delivery"]),
-        "kept_bytes": number(requests["kept_bytes_per_job"]["directory"]),
-        "idle_workers": number(idle[0]["workers"]),
-        "idle_connections": number(max(library["connections"] for library in idle)),
-        "idle_core_percent": number(max(library["core_percent"] for library in idle)),
-    }
-
-
-def _task_outage(report: Any) -> dict[str, str]:
-    return {f"task_outage_{name}": number(report[name]) for name in ("minutes", "jobs", "dead", "recovery_s")}
-
-
-def _rates(report: Any) -> dict[str, str]:
-    summaries = {line["name"]: line["summary"] for line in report["baselines"] + report["workloads"]}
-    rates = {name: str(Spread(**summary["per_second"])) for name, summary in summaries.items()}
-    return rates | {
-        f"{name}_ms": number(summaries[name]["p50_us"]["median"] / 1000) for name in ("sync_4k", "ack_alone")
-    }
-
-
-def _costs(report: Any, tasks: Any) -> dict[str, str]:
-    costs = report["headlines"]
-    ratios = {name: costs[name]["ratio"]["median"] for name in FEATURES if name in costs}
-    lines = [[*FEATURES[name], str(Spread(**costs[name]["value"])), number(ratio)] for name, ratio in ratios.items()]
-    highest = max(ratios, key=lambda name: ratios[name])
-    plain_us, task_us = costs["cost_retries"]["baseline"]["median"], Spread.of(tasks["us_per_job"])
-    return {
-        "costs": table(["feature", "work", "CPU, µs", "in plain messages"], lines),
-        "plain_us": number(plain_us),
-        "task_us": str(task_us),
-        "part_us": str(Spread.of(tasks["us_per_part"])),
-        "retry_cost": number(ratios["cost_retries"]),
-        "costliest_feature": FEATURES[highest][0],
-        "highest_cost": number(ratios[highest]),
-    }
-
-
-def _outage(report: Any) -> dict[str, str]:
-    figures = report["workloads"][0]["summary"]["figures"]
-    names = ["messages", "peak_mib", "tenth_peak_mib", "restart_ms"]
-    return {f"outage_{name}": number(figures[name]["median"]) for name in names}
-
-
-def _faults(cluster: Any) -> dict[str, str]:
-    outages = {row["fault"]: Spread(**row["summary_ms"]) for row in cluster["failovers"]}
-    memory = cluster["memory"]
-    peaks = (broker[name] or 0 for broker in memory["brokers"] for name in ("under_load_mib", "during_catch_up_mib"))
-    lines = [[FAULTS[fault], number(ms.median), number(ms.max)] for fault, ms in outages.items()]
-    return {
-        "failovers": table(["fault", "median, ms", "worst, ms"], lines),
-        "failover_rounds": str(len(cluster["failovers"][0]["rounds_ms"])),
-        "failover_s": number(outages["kill"].median / 1000),
-        "missed_mib": number(memory["missed_mib"]),
-        "catch_up_s": number(memory["catch_up_s"]),
-        "member_peak_mib": number(max(peaks)),
-    }
-
-
-def _outbox_and_push(outbox: Any, push: Any) -> dict[str, str]:
-    rates = ["wrk_per_s", "alone_per_s", "beside_hanging_per_s"]
-    return {
-        **{f"outbox_{name}": number(value) for name, value in outbox["backlogs"][0].items()},
-        "outbox_postgres": outbox["postgres"],
-        "outbox_one_key_per_s": number(outbox["one_key"]["one_key_per_s"]),
-        **{f"push_{name}": str(Spread.of(one[name] for one in push["rounds"])) for name in rates},
-        "push_hanging": str(push["hanging"]),
+        "real_sync_ms": number(median(part["sync_ms"] for part in measured.values())),
+        "sync_ms": number(SYNC_US / 1000),
+        "round_trip_ms": number(ROUND_TRIP_US / 1000),
     }

@@ -65,6 +65,14 @@ class Comparison:
         return [peer for peer in self.ranked(column, syncs=syncs) if sign * (rounded(peer[1]) - own) > 0]
 
 
+def higher(heading: str) -> Measure:
+    return Measure(heading, "higher")
+
+
+def lower(heading: str) -> Measure:
+    return Measure(heading, "lower")
+
+
 def side_by_side(*comparisons: Comparison) -> str:
     """Returns one table for comparisons that have the same measures."""
     lines = []
@@ -73,6 +81,16 @@ def side_by_side(*comparisons: Comparison) -> str:
             name = f"**{row.name}**" if row is comparison.own else row.name
             lines.append([name, "yes" if row.syncs else "no", *(str(value or "failed") for value in row.values)])
     return table(["system", "synced", *(measure.heading for measure in comparisons[0].measures)], lines)
+
+
+def beside_best_peers(comparisons: Iterable[Comparison]) -> str:
+    """Returns one table for comparisons with different measures. It names only the best peer of each kind."""
+    lines = []
+    for comparison in comparisons:
+        for column, measure in enumerate(comparison.measures):
+            best = [listed(comparison.ranked(column, syncs=syncs)[:1]) for syncs in (True, False)]
+            lines.append([f"{comparison.title}: {measure.heading}", str(comparison.own_value(column)), *best])
+    return table(["measure", "Millpond", "the best synced peer", "the best that is not synced"], lines)
 
 
 def peers_ahead(comparisons: Iterable[Comparison]) -> list[list[str]]:

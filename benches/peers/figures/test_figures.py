@@ -11,10 +11,11 @@ from xml.etree import ElementTree
 
 import pytest
 
+import comparisons
 import goals
 import pages
 from context import ROOT, Context, check_source
-from parts import PARTS, RATES
+from parts import PARTS
 from processes import MeasurementError
 from tables import number
 
@@ -37,76 +38,72 @@ def servers(rates: Mapping[tuple[str, str], float]) -> dict[str, Any]:
     return {"versions": {server: f"{server} server v=1.2.3 bits=64" for server, _ in rates}, "results": results}
 
 
-def measured(redis_per_s: float = 500) -> dict[str, Any]:
-    """Millpond leads everywhere, except that an unsynced Redis may have a higher rate than its 1,000 a second."""
+def asked(part: str, peers: Mapping[tuple[str, bool], float]) -> dict[str, Any]:
+    """Millpond has 100 in every figure, and each peer is worse by its factor."""
+    tables = [*(columns for _, columns in comparisons.QUESTIONS.values()), comparisons.FAST]
+    signs = {
+        figure: 1 if measure.better == "lower" else -1
+        for columns in tables
+        for measure, source, figure in columns
+        if source == part
+    }
+    systems = [
+        {
+            "name": name,
+            "syncs": syncs,
+            "rounds": [{figure: 100 * factor**sign for figure, sign in signs.items()} for _ in range(2)],
+        }
+        for (name, syncs), factor in {("Millpond", True): 1, **peers}.items()
+    ]
+    return {"backlog": 1_000_000, "seconds": 3, "systems": systems}
+
+
+def rust(scale: float) -> dict[str, Any]:
+    counts = {"packets_per_job": 2.5, "syncs_per_job": 0.1}
+    systems = [
+        ("millpond", "Millpond, Rust", 500),
+        ("apalis", "apalis 1.0-rc.1 on Redis 8.0", 400),
+        ("stream", "Redis 8.0 streams", 100),
+    ]
     loads = [
         {
+            "clients": clients,
             "system": system,
-            "disk": disk,
-            "clients": clients,
-            "rounds": [{"jobs_per_s": rate, "cpu_us_per_job": 1e5 / rate}],
-        }
-        for disk, clients in [("real", "separate"), ("3 ms syncs", "separate"), ("real", "shared")]
-        for system, rate in [
-            ("Millpond, TypeScript", 1000),
-            ("BullMQ 6.0 on Redis 8.0", 250),
-            ("Redis 8.0 streams", 500),
-        ]
-    ]
-    counts = {"packets_per_job": 2.5, "syncs_per_job": 0.1}
-    rust = [
-        {
-            "clients": clients,
-            "slots": slots,
             "name": name,
-            "rounds": [{"jobs_per_s": share * rate + slots, "cpu_us_per_job": 1e5 / rate, **counts}],
+            "rounds": [{"jobs_per_s": scale * share * rate, "cpu_us_per_job": 1e5 / rate, **counts}],
         }
         for clients, share in [("separate", 1), ("shared", 2)]
-        for slots in (32, 1024)
-        for name, rate in [("Millpond, Rust", 500), ("apalis 1.0-rc.1 on Redis 8.0", 400), ("Redis 8.0 streams", 100)]
+        for system, name, rate in systems
     ]
+    return {"loads": loads}
+
+
+def measured(redis_per_s: float = 500) -> dict[str, Any]:
+    """Millpond leads everywhere, except that an unsynced Redis may have a higher rate than its 1,000 a second."""
     own = {"system": "Millpond, Python", "jobs_per_s": [3, 9, 4], "memory_mib": [60]}
     celery = {"system": "Celery", "jobs_per_s": [2], "memory_mib": [400]}
     celery_workers = [{**own, "system": "Celery's worker", "jobs_per_s": [3]}, {**own, "system": "Millpond's worker"}]
     waits = [("Millpond, Python", 1), ("Millpond, TypeScript", 1), ("BullMQ", 2)]
     rates = {("millpond", "strict"): 1000.0, ("redis", "strict"): 100.0, ("redis", "default"): redis_per_s}
-    member = {"under_load_mib": None, "during_catch_up_mib": 70}
-    cluster = {
-        "failovers": [{"fault": "kill", "summary_ms": spread(900), "rounds_ms": [450, 900, 1800]}],
-        "memory": {"missed_mib": 1024, "catch_up_s": 10, "brokers": [member]},
-        "failures": [],
-    }
-    names = RATES.split(",")
-    shares = {"publish_128": {"program_ratio": spread(0.75)}, "consume_ack_1k": {"program_ratio": spread(0.5)}}
-    lines = [{"name": name, "summary": {"per_second": spread(5000), "p50_us": spread(400)}} for name in names]
-    cost = {"value": spread(5), "baseline": spread(1)}
-    outage = dict.fromkeys(["messages", "peak_mib", "tenth_peak_mib", "restart_ms"], spread(100))
-    backlog = dict.fromkeys(["rows", "commits_per_s", "relayed_per_s", "peak_memory_mib"], 100)
+    bullmq, nats = ("BullMQ 6.0 on Redis 8.0", True), "NATS 2.0 JetStream"
     reports = {
-        "requests": {"loads": loads, "syncs_to_delivery": 1, "kept_bytes_per_job": {"directory": 600}},
+        "questions": asked("questions", {bullmq: 2, (nats, True): 4}),
+        "serial": asked("serial", {bullmq: 5, (nats, True): 10}),
+        "backlog": asked("backlog", {bullmq: 2, (nats, True): 4}),
+        "cluster": asked("cluster", {(nats, True): 4, (nats, False): 2}),
+        "fast": asked("fast", {bullmq: 1.25}),
+        "rust": rust(1),
+        "rust-serial": rust(0.5),
+        "rust-fast": rust(10),
         "workers": {
             "comparisons": [{"millpond": own, "peer": celery}],
             "recovery": [{"system": name, "median_wait_ms": ms, "longest_wait_ms": ms} for name, ms in waits],
-            "idle": [{"workers": 200, "connections": 200, "core_percent": 0.5}],
         },
-        "rust": {"loads": rust},
         "celery": {"comparisons": [{"millpond": worker, "peer": celery} for worker in celery_workers]},
-        "groups": {"parts": 10_000, "seconds": {"Millpond, TypeScript": [1, 2, 4], "BullMQ 6.0 on Redis 8.0": [5]}},
-        "tasks": {
-            "outage": {"minutes": 120.0, "jobs": 1440, "dead": 0, "recovery_s": 15},
-            "batches": {"us_per_job": [40, 50, 55], "us_per_part": [60]},
-        },
         "servers": servers({**rates, ("postgres", "strict"): 200, ("beanstalkd", "strict"): 300}),
-        "clusters": {**servers({("millpond", "strict"): 1000, ("rabbitmq", "strict"): 100}), "cluster": cluster},
-        "rates": {"baselines": lines[:1], "workloads": lines[1:], "headlines": shares},
-        "costs": {
-            "headlines": {"cost_retries": {**cost, "ratio": spread(5)}, "cost_order": {**cost, "ratio": spread(20)}}
-        },
-        "outage": {"workloads": [{"summary": {"figures": outage}}]},
-        "outbox": {"postgres": "15.1", "backlogs": [backlog], "one_key": {"one_key_per_s": 100}},
-        "push": {"hanging": 100, "rounds": [{"wrk_per_s": 9, "alone_per_s": 3, "beside_hanging_per_s": 2}]},
     }
-    return {name: {"stolen_percent": 0, "report": report} for name, report in reports.items()}
+    assert reports.keys() == {part.name for part in PARTS}
+    return {name: {"stolen_percent": 0, "sync_ms": 0.07, "report": report} for name, report in reports.items()}
 
 
 def render(results: dict[str, Any]) -> dict[Path, str]:
@@ -124,62 +121,72 @@ def git(root: Path, *arguments: str) -> str:
     return subprocess.check_output(["git", "-C", root, *identity, *arguments], text=True)
 
 
-def test_a_table_has_medians_and_ranges_and_omits_a_server_without_the_workload() -> None:
-    page = render(measured())[pages.PAGE]
-    assert "| **Millpond, Python** | yes | 4 (3-9) | 60 |" in rows(page, "One job per request")
-    assert rows(page, "Retries") == [
-        "| **Millpond** | yes | 1,000 (500-2,000) | 1,000 (500-2,000) | 1,000 (500-2,000) |",
-        "| PostgreSQL 1.2.3 | yes | 200 (100-400) | 5,000 (2,500-10,000) | 5,000 (2,500-10,000) |",
-        "| beanstalkd 1.2.3 | yes | 300 (150-600) | 3,330 (1,670-6,670) | 3,330 (1,670-6,670) |",
+def test_a_table_joins_the_two_kinds_of_disk() -> None:
+    assert rows(render(measured())[pages.PAGE], "One job per request") == [
+        "| **Millpond** | yes | 100 | 100 | 100 |",
+        "| BullMQ 6.0 on Redis 8.0 | yes | 50 | 20 | 50 |",
+        "| NATS 2.0 JetStream | yes | 25 | 10 | 25 |",
+        "| **Millpond, Rust** | yes | 500 | 1,000 | 250 | 200 |",
+        "| apalis 1.0-rc.1 on Redis 8.0 | yes | 400 | 800 | 200 | 250 |",
+        "| Redis 8.0 streams | yes | 100 | 200 | 50 | 1,000 |",
     ]
+
+
+def test_a_cluster_that_does_not_sync_has_its_own_row() -> None:
+    assert rows(render(measured())[pages.PAGE], "Clusters")[1:] == [
+        "| NATS 2.0 JetStream | yes | 25 | 400 | 400 | 400 | 400 |",
+        "| NATS 2.0 JetStream | no | 50 | 200 | 200 | 200 | 200 |",
+    ]
+
+
+def test_the_fast_disk_has_one_table_with_the_best_peers_that_support_each_load() -> None:
+    page = render(measured())[pages.PAGE]
+    assert page.partition("\n## On a fast disk\n")[2].partition("\n## ")[0].count("\n|---") == 1
+    fast = rows(page, "On a fast disk")
+    assert "| retries: jobs a second | 1,000 (500-2,000) | 300 (beanstalkd 1.2.3) |  |" in fast
+    assert "| the same, against no retries: jobs a second | 5,000 | 1,000 (Redis 8.0 streams) |  |" in fast
+    assert any(row.endswith("| 300 (beanstalkd 1.2.3) | 500 (Redis 1.2.3 streams) |") for row in fast)
 
 
 def test_every_worker_is_compared_with_a_synced_redis() -> None:
     assert "--strict" in next(part for part in PARTS if part.name == "workers").options
-    found = [row for row in rows(render(measured())[pages.PAGE], "One job per request") if "Celery" in row]
-    assert found == [
-        "| Celery | yes | 2 | 400 |",
-        "| **Celery's worker** | yes | 3 | 60 |",
-        "| Celery | yes | 2 | 400 |",
+    found = [row for row in rows(render(measured())[pages.PAGE], "Workers") if "Celery" in row or "Python" in row]
+    assert found[:2] == ["| **Millpond, Python** | yes | 4 (3-9) | 60 |", "| Celery | yes | 2 | 400 |"]
+    assert found[-2:] == ["| **Celery's worker** | yes | 3 | 60 |", "| Celery | yes | 2 | 400 |"]
+
+
+def test_the_readme_has_the_best_synced_peers_and_both_pages_admit_the_simulation() -> None:
+    written = render(measured())
+    assert rows(written[pages.README], "Performance") == [
+        "| a send, median ms | 100 | 200 (BullMQ) |",
+        "| from a send to its handler, p99 ms | 100 | 200 (BullMQ) |",
+        "| jobs a second in TypeScript, one per request | 100 | 50 (BullMQ) |",
+        "| the same in Rust | 500 | 400 (apalis) |",
+        "| the same, against a bare stream without retries | 500 | 100 (Redis streams) |",
+        "| a cluster's failover, ms | 100 | 400 (NATS JetStream) |",
     ]
+    [section] = pages.README_SECTION.findall(written[pages.README])
+    assert "simulated" in section
+    assert "simulated" in written[pages.PAGE].partition("\n## ")[0]
 
 
-def test_the_page_has_rust_groups_and_tasks() -> None:
-    page = render(measured())[pages.PAGE]
-    single = rows(page, "One job per request")
-    assert "| apalis 1.0-rc.1 on Redis 8.0 | yes | 432 | 250 | 832 | 1,420 | 1,820 |" in single
-    assert "| BullMQ 6.0 on Redis 8.0 | yes | 250 | 400 | 250 | 250 |" in single
-    assert rows(page, "Groups") == [
-        "| **Millpond, TypeScript** | yes | 5,000 (2,500-10,000) |",
-        "| BullMQ 6.0 on Redis 8.0 | yes | 2,000 |",
-    ]
-    assert "It got 1,440 jobs meanwhile" in page
-    assert "it takes the broker 50 (40-55) µs" in page
-
-
-def test_the_readme_has_five_rows_with_the_strongest_synced_peer_for_topics() -> None:
-    assert rows(render(measured())[pages.README], "Performance") == [
-        "| tasks in TypeScript, one job per request | 1,000 | 250 (BullMQ) |",
-        "| tasks in Rust, one job per request | 532 | 432 (apalis) |",
-        "| the same, against a bare stream without retries | 532 | 132 (Redis streams) |",
-        "| topics, publishing 1 KiB in batches | 1,000 | 300 (beanstalkd) |",
-        "| topics, when every message fails once | 1,000 | 300 (beanstalkd) |",
-    ]
+def test_the_run_fits_its_time() -> None:
+    assert sum(part.minutes for part in PARTS) <= 25
 
 
 def test_each_goal_is_reported_with_its_figure() -> None:
     reports = {name: part["report"] for name, part in measured().items()}
     assert [row.split(" | ", 1)[1] for row in goals.report(reports).splitlines()[2:]] == [
-        "1.23 | at least 1.2 | met |",
-        "1.07 | at least 1.1 | missed |",
-        "4 | at least 1.5 | met |",
-        "4 | at least 2.5 | met |",
+        "1.25 | at least 2 | missed |",
+        "1.25 | at least 2 | missed |",
+        "5 | at least 1.1 | met |",
+        "2 | at least 2 | met |",
+        "1.25 | at least 1.6 | missed |",
+        "1.25 | at least 1.5 | missed |",
         "2.5 | at most 2.4 | missed |",
         "0.1 | at most 0.11 | met |",
         " | at least 1.6 | not measured |",
         "10 | at least 2 | met |",
-        "0.5 | at least 0.7 | missed |",
-        "0.75 | at least 0.7 | met |",
     ]
     assert goals.report({}).count("not measured") == len(goals.GOALS)
 
@@ -195,8 +202,8 @@ def test_a_peer_is_listed_as_ahead_only_where_it_is() -> None:
     assert rows(render(measured())[pages.PAGE], "Where peers are ahead") == []
     written = render(measured(redis_per_s=2000))
     ahead = rows(written[pages.PAGE], "Where peers are ahead")
-    assert "| batches: 1 KiB published a second | 1,000 |  | 2,000 (Redis 1.2.3 streams) |" in ahead
-    assert "| a steady load: median latency, ms | 1,000 |  | 500 (Redis 1.2.3 streams) |" in ahead
+    assert "| fast disk, batches: 1 KiB published a second | 1,000 |  | 2,000 (Redis 1.2.3 streams) |" in ahead
+    assert "| fast disk, a steady load: median latency, ms | 1,000 |  | 500 (Redis 1.2.3 streams) |" in ahead
     assert len(ahead) == 6
     assert "in 6,\nand a synced one in 0." in written[pages.README]
 
@@ -205,45 +212,30 @@ def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
     results = measured()
     row = next(row for row in results["servers"]["report"]["results"] if row["server"] == "postgres")
     row.update(failures=["it is full"] * 3, summary={"per_second": None})
+    for one in results["questions"]["report"]["systems"][2]["rounds"]:
+        del one["peak_per_s"]
     page = render(results)[pages.PAGE]
-    assert "NATS JetStream was not measured as a single server." in page
-    assert "NATS JetStream was not measured as a cluster." in page
+    assert "NATS JetStream was not measured on the fast disk." in page
     assert "PostgreSQL failed in 3 of its measurements" in page
-    assert "| PostgreSQL 1.2.3 | yes | failed | 200 (100-400) | 200 (100-400) |" in rows(page, "Batches")
-
-
-def test_the_readme_names_the_profile_and_a_missing_peer_and_calls_none_the_best() -> None:
-    results = measured()
-    [section] = pages.README_SECTION.findall(render(results)[pages.README])
-    assert "best" not in section
-    assert "`dist` profile" in section
-    assert "\nIggy was not measured as a single server.\n\n" in section
-
-    rates = {"nats": 500, "nats-batch": 600, "rabbitmq": 100, "iggy": 100}
-    others = servers({(server, "strict"): rate for server, rate in rates.items()})
-    for part in ("servers", "clusters"):
-        results[part]["report"]["results"] += others["results"]
-        results[part]["report"]["versions"] |= others["versions"]
-    [section] = pages.README_SECTION.findall(render(results)[pages.README])
-    assert "not measured" not in section
-    assert "| topics, when every message fails once | 1,000 | 600 (NATS JetStream in batches) |" in section
+    assert "NATS 2.0 JetStream failed in some rounds." in page
+    assert "| NATS 2.0 JetStream | yes | 25 | 10 | failed |" in rows(page, "One job per request")
 
 
 def test_only_the_figures_of_the_readme_change() -> None:
     before, after = (ROOT / pages.README).read_text(), render(measured())[pages.README]
     assert "commit 0123abcd" in after
-    assert "and key order\n  20 times." in after
+    assert "[100 ms](docs/reference/performance.md#the-time-of-one-job)" in after
     assert pages.render(CONTEXT, measured(), after)[pages.README] == after
-    blank = "- [](performance.md#the-cost-of-features)\n", "\n"
+    blank = "- [](performance.md#any)\n", "\n"
     assert pages.update_readme(after, *blank) == pages.update_readme(before, *blank)
     assert re.findall(r"^## .*", after, re.MULTILINE) == re.findall(r"^## .*", before, re.MULTILINE)
 
 
 def test_the_longest_bar_of_a_chart_is_the_highest_rate() -> None:
-    bars = ElementTree.fromstring(render(measured(redis_per_s=2000))[pages.CHART]).findall("{*}rect[@class]")
-    own, synced, unsynced = bars[-5:-2]
+    bars = ElementTree.fromstring(render(measured())[pages.CHART]).findall("{*}rect[@class]")
+    own, synced, unsynced = bars[-3:]
     assert [bar.get("class") for bar in (own, synced, unsynced)] == ["own", "synced", "unsynced"]
-    assert float(unsynced.attrib["width"]) == 2 * float(own.attrib["width"])
+    assert float(own.attrib["width"]) == 2 * float(unsynced.attrib["width"])
 
 
 def test_all_links_hold_with_the_written_pages(tmp_path: Path) -> None:
@@ -281,28 +273,22 @@ def test_a_run_needs_a_clean_tree_and_a_binary_of_its_commit(tmp_path: Path) -> 
 
 
 def test_a_part_fails_with_millpond_but_not_with_a_peer() -> None:
-    part, report = next(part for part in PARTS if part.name == "clusters"), measured()["clusters"]["report"]
+    part, report = next(part for part in PARTS if part.name == "servers"), measured()["servers"]["report"]
     report["results"][-1]["failures"] = ["it is full"]
-    report["cluster"]["failures"] = ["rabbitmq: failed: it did not stop"]
     assert part.parse(1, json.dumps(report)) == report
+    for status, output in [(1, ""), (2, json.dumps(report))]:
+        with pytest.raises(MeasurementError, match=f"exited with {status}"):
+            part.parse(status, output)
     with pytest.raises(MeasurementError, match="exited with 1"):
-        part.parse(1, "")
-    report["cluster"]["failures"] = ["leader killed: failed: a message is missing"]
+        PARTS[0].parse(1, "{}")
+    report["results"][0]["failures"] = ["a message is missing"]
     with pytest.raises(MeasurementError, match="a message is missing"):
         part.parse(1, json.dumps(report))
 
 
-def test_a_missed_goal_is_published_but_a_crash_is_not() -> None:
-    part = next(part for part in PARTS if part.name == "tasks")
-    assert part.parse(1, '{"all_met": false}') == {"all_met": False}
-    for status, output in [(1, ""), (1, '{"all_met": true}'), (1, "{}"), (2, '{"all_met": false}')]:
-        with pytest.raises(MeasurementError, match=f"exited with {status}"):
-            part.parse(status, output)
-
-
 def test_the_option_that_selects_a_program_comes_first() -> None:
-    part = next(part for part in PARTS if part.name == "groups")
-    assert part.arguments(Path("millpond"), Path("data"), [], None, is_quick=False)[0] == "--groups"
+    part = next(part for part in PARTS if part.name == "cluster")
+    assert part.arguments(Path("millpond"), Path("data"), [], None, is_quick=False)[0] == "--questions"
 
 
 @pytest.mark.parametrize(("value", "text"), [(0.4321, "0.43"), (9.96, "10"), (66.64, "66.6"), (1e7, "10,000,000")])

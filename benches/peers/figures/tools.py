@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 from command import progress
 from context import ROOT
-from parts import Part
+from parts import FAR_AND_SLOW, Part
 from processes import MeasurementError
 
 TOOLS = ROOT / "target/peers"
@@ -20,10 +20,6 @@ RABBITMQ = "4.2.5"
 # Debian 12's NATS cannot sync before it acks, and conda-forge has none. PyPI has a third party's build.
 NATS = "2.15.1"
 NATS_DIRECTORY = TOOLS / f"nats-{NATS}"
-# The name of each compiled bench's target.
-BUILDS = {"load": "load", "peers": "millpond-peers"}
-# The load bench can embed a broker, but a run measures the given binary. Optimizing these would double the build.
-UNMEASURED_CRATES = ["millpond-broker", "millpond-queue", "openraft"]
 
 
 def prepare(
@@ -35,20 +31,23 @@ def prepare(
     os.environ["PATH"] = os.pathsep.join(map(str, [NATS_DIRECTORY / "bin", os.environ["PATH"], *directories]))
     needed = {peer for part in parts for peer in part.peers if peer not in without}
     names = sorted({part.program for part in parts})
-    if "outbox" in names:
-        needed.add("postgres")
     if "rust" in names:
         needed.add("redis")
         _require(["cargo"], "install Rust")
     if "workers" in names:
-        _require(["node", "npm", "cc"], "install Debian's gcc, and Node 20 or later")
+        needed.add("nats")
+        _require(["node", "npm"], "install Node 20 or later")
+    if any(part.conditions for part in parts):
+        _require(["cc"], "install Debian's gcc")
+        # This builds the simulation, and shows whether the kernel allows it.
+        _succeed(*FAR_AND_SLOW, "true")
     for peer, provide in PEERS.items():
         if peer in needed:
             provide()
-    copies = {"load": results / "load", "peers": results / ("peers-with-iggy" if has_iggy else "peers")}
-    if any(not copies[name].exists() for name in names if name in copies):
-        _build("dev" if profile == "dev" else "release", ["--features=millpond-peers/iggy"] if has_iggy else [], copies)
-    return {name: copies[name] if name in copies else _script(name) for name in names}
+    copy = results / ("peers-with-iggy" if has_iggy else "peers")
+    if "peers" in names and not copy.exists():
+        _build("dev" if profile == "dev" else "release", ["--features=iggy"] if has_iggy else [], copy)
+    return {name: copy if name == "peers" else _script(name) for name in names}
 
 
 def run(command: list[str]) -> tuple[int, str]:
@@ -66,22 +65,13 @@ def run(command: list[str]) -> tuple[int, str]:
     return child.returncode, output.decode()
 
 
-def _build(profile: str, features: list[str], copies: dict[str, Path]) -> None:
-    """Builds the benches once for a run. Their copies keep a later build from changing them between two parts."""
-    progress(f"building the benches with the profile {profile}")
-    packages = ["--package", "millpond-workspace", "--package", "millpond-peers", *features]
-    targets = ["--bench", BUILDS["load"], "--bin", BUILDS["peers"]]
-    # Cargo always builds a bench target to unwind. Unless the program does too, every dependency is compiled twice.
-    settings = ["--profile", profile, "--config", f"profile.{profile}.panic='unwind'"]
-    settings += [f"--config=profile.{profile}.package.{crate}.opt-level=0" for crate in UNMEASURED_CRATES]
-    output = _succeed(
-        "cargo", "build", "--locked", *packages, *targets, *settings, "--message-format=json-render-diagnostics"
-    )
-    messages = map(json.loads, output.splitlines())
-    built = {message["target"]["name"]: message["executable"] for message in messages if message.get("executable")}
-    for name, target in BUILDS.items():
-        if not (copy := copies[name]).exists():
-            Path(shutil.copy(built[target], copy.with_name("partial-bench"))).replace(copy)
+def _build(profile: str, features: list[str], copy: Path) -> None:
+    """Builds millpond-peers once for a run. Its copy keeps a later build from changing it when the run resumes."""
+    progress(f"building millpond-peers with the profile {profile}")
+    options = ["--package=millpond-peers", f"--profile={profile}", "--message-format=json-render-diagnostics"]
+    messages = map(json.loads, _succeed("cargo", "build", "--locked", *options, *features).splitlines())
+    [built] = [message["executable"] for message in messages if message.get("executable")]
+    Path(shutil.copy(built, copy.with_name("partial-bench"))).replace(copy)
 
 
 def _script(name: str) -> Path:

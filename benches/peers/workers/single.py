@@ -51,7 +51,7 @@ class System:
 
 @dataclass(frozen=True)
 class Shard:
-    """The time of Millpond's shard thread. Under this load, a round is the work between two syncs."""
+    """The time of Millpond's commits and of its shard thread. Under this load, a round is the work between two."""
 
     longest_round_cpu_ms: float
     in_syncs_percent: float

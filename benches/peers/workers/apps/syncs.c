@@ -1,9 +1,11 @@
 // Preloaded into a server, this makes each sync take at least $SYNC_US microseconds.
 //
-// In Millpond's shard thread it also measures the time in and between syncs, and keeps the figures in $SYNC_FIGURES.
+// It also measures Millpond's commits, and keeps the figures in $SYNC_FIGURES. The shard thread makes a commit's sync
+// itself, or passes it to a writer thread if commits overlap.
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -15,11 +17,20 @@
 
 // In nanoseconds. The bench reads and clears them while the broker runs.
 static volatile struct {
+    // The time with at least one commit's sync in progress, and the shard's CPU time between commits.
     int64_t in_syncs, cpu_between, longest_cpu_between;
 } *figures;
 static int64_t sync_ns;
-// The thread's CPU time at the end of its last sync.
-static __thread int64_t cpu_at_end;
+
+// Guards the figures and the variables below it.
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+static int syncs_in_progress;
+static int64_t in_syncs_since;
+// The shard's CPU clock, and its reading at the last commit. Both are known from the shard's first own sync.
+static clockid_t shard_clock;
+static int64_t shard_cpu_at_commit;
+
+enum thread { OTHER, SHARD, WRITER };
 
 __attribute__((constructor)) static void start(void) {
     const char *us = getenv("SYNC_US"), *path = getenv("SYNC_FIGURES");
@@ -35,26 +46,45 @@ static int64_t read_ns(clockid_t clock) {
     return now.tv_sec * 1000000000 + now.tv_nsec;
 }
 
-static int is_shard(void) {
+static enum thread this_thread(void) {
     static __thread char name[16];
     if (!name[0]) prctl(PR_GET_NAME, name);
-    return figures && strcmp(name, "millpond-shard") == 0;
+    return !strcmp(name, "millpond-shard") ? SHARD : !strcmp(name, "millpond-write") ? WRITER : OTHER;
 }
 
-static long sync_by(long call, int file, const void *bytes, size_t length, off64_t offset) {
-    if (is_shard() && cpu_at_end) {
-        int64_t between = read_ns(CLOCK_THREAD_CPUTIME_ID) - cpu_at_end;
+static void begin_commit(void) {
+    pthread_mutex_lock(&lock);
+    if (shard_cpu_at_commit) {
+        int64_t between = read_ns(shard_clock) - shard_cpu_at_commit;
+        shard_cpu_at_commit += between;
         figures->cpu_between += between;
         if (between > figures->longest_cpu_between) figures->longest_cpu_between = between;
     }
-    int64_t started_at = read_ns(CLOCK_MONOTONIC), end = started_at + sync_ns;
+    if (!syncs_in_progress++) in_syncs_since = read_ns(CLOCK_MONOTONIC);
+    pthread_mutex_unlock(&lock);
+}
+
+static void end_commit(enum thread thread) {
+    pthread_mutex_lock(&lock);
+    int64_t now = read_ns(CLOCK_MONOTONIC);
+    figures->in_syncs += now - in_syncs_since;
+    in_syncs_since = now;
+    syncs_in_progress--;
+    // The CPU time of the shard's own sync is no work between commits.
+    if (thread == SHARD && !pthread_getcpuclockid(pthread_self(), &shard_clock)) {
+        shard_cpu_at_commit = read_ns(shard_clock);
+    }
+    pthread_mutex_unlock(&lock);
+}
+
+static long sync_by(long call, int file, const void *bytes, size_t length, off64_t offset) {
+    enum thread thread = figures ? this_thread() : OTHER;
+    if (thread != OTHER) begin_commit();
+    int64_t end = read_ns(CLOCK_MONOTONIC) + sync_ns;
     long result = syscall(call, file, bytes, length, offset);
     struct timespec until = {end / 1000000000, end % 1000000000};
     while (sync_ns && clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL) == EINTR) continue;
-    if (is_shard()) {
-        figures->in_syncs += read_ns(CLOCK_MONOTONIC) - started_at;
-        cpu_at_end = read_ns(CLOCK_THREAD_CPUTIME_ID);
-    }
+    if (thread != OTHER) end_commit(thread);
     return result;
 }
 

@@ -1,13 +1,15 @@
 // Runs a command whose syncs take longer, as on a cloud disk.
 //
-// usage: slow_disk MICROSECONDS overlapping|serial COMMAND...
+// usage: slow_disk MICROSECONDS overlapping|serial [--only-fsync] COMMAND...
 //
 // A seccomp filter stops each sync of the command and its descendants, and a child process lets it continue after the
 // delay. Unlike a preloaded library, that also reaches programs that bypass the C library, such as those in Go. The
 // command keeps this process's ID. If $SYNC_COUNT names a file of eight bytes, the syncs are counted in it.
 //
 // A sync is fsync, fdatasync, or a positioned write with O_DSYNC or RWF_DSYNC. A plain `write` is never stopped,
-// because sockets use it too, and neither is io_uring.
+// because sockets use it too, and neither is io_uring. The filter cannot see a descriptor's flags, so it stops every
+// positioned write, and the child lets those without O_DSYNC continue at once. `--only-fsync` saves that cost for a
+// server that makes many such writes and none with O_DSYNC.
 #define _GNU_SOURCE
 #include <err.h>
 #include <errno.h>
@@ -34,11 +36,13 @@ enum { WAITING_MAX = 4096 };
     BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, call, 0, 1), BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_USER_NOTIF)
 
 // Returns the descriptor on which the stopped calls arrive.
-static int install_filter(void) {
+static int install_filter(int is_fsync_only) {
     struct sock_filter rules[] = {
         BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
         STOP_AT(SYS_fsync),
         STOP_AT(SYS_fdatasync),
+        // Either falls through, or jumps over the three rules for writes, which have two instructions each.
+        BPF_STMT(BPF_JMP | BPF_JA, is_fsync_only ? 6 : 0),
         STOP_AT(SYS_pwrite64),
         STOP_AT(SYS_pwritev),
         STOP_AT(SYS_pwritev2),
@@ -113,13 +117,14 @@ static void serve(int listener, int command, int64_t delay_ns, int is_serial, vo
 }
 
 int main(int count, char **arguments) {
-    if (count < 4 || (strcmp(arguments[2], "overlapping") && strcmp(arguments[2], "serial"))) {
-        errx(2, "usage: slow_disk MICROSECONDS overlapping|serial COMMAND...");
+    int is_fsync_only = count > 3 && !strcmp(arguments[3], "--only-fsync");
+    if (count < 4 + is_fsync_only || (strcmp(arguments[2], "overlapping") && strcmp(arguments[2], "serial"))) {
+        errx(2, "usage: slow_disk MICROSECONDS overlapping|serial [--only-fsync] COMMAND...");
     }
     int64_t delay_ns = parse_us(arguments[1]);
     volatile uint64_t *syncs = open_count();
-    int listener = install_filter();
+    int listener = install_filter(is_fsync_only);
     // The child inherits the filter, so it must make none of the stopped calls.
-    int command = fork_helper(arguments + 3);
+    int command = fork_helper(arguments + 3 + is_fsync_only);
     serve(listener, command, delay_ns, !strcmp(arguments[2], "serial"), syncs);
 }

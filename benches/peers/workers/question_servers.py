@@ -16,7 +16,6 @@ from urllib.request import ProxyHandler, build_opener
 from broker import HOST
 from processes import MeasurementError, Process, clean_environment, free_port, running, wait_for_start, wait_until
 from redis_options import redis_command
-from systems import bullmq_name
 
 CONDITIONS = Path(__file__).resolve().parents[1] / "conditions/run"
 SYNC_COUNT = struct.Struct("Q")
@@ -41,13 +40,18 @@ class Member:
         directory.mkdir()
         self._count.write_bytes(bytes(SYNC_COUNT.size))
 
-    def start(self, command: Sequence[str], disk: Disk) -> None:
-        slowing = [str(CONDITIONS), "disk", str(disk.sync_us), disk.kind] if disk.sync_us else []
-        started = running([*slowing, *command], self.directory / "server.log", SYNC_COUNT=str(self._count))
+    def start(self, command: Sequence[str]) -> None:
+        started = running(command, self.directory / "server.log", SYNC_COUNT=str(self._count))
         self.process = self._stack.enter_context(started)
 
     def syncs(self) -> int:
         return int(SYNC_COUNT.unpack(self._count.read_bytes())[0])
+
+    def files(self) -> list[Path]:
+        return [path for path in self.data.rglob("*") if path.is_file()]
+
+    def disk_mib(self) -> float:
+        return sum(path.stat().st_blocks for path in self.files()) * 512 / 2**20
 
     def get(self, path: str) -> str:
         """Reads a page of the monitoring port. Raises `OSError` if that is closed or reports a problem."""
@@ -68,13 +72,20 @@ class System(ABC):
     adapter: str
     scheme: str
     syncs = True
+    # Whether it writes with O_DSYNC. Otherwise its plain writes need not pay for the simulated disk's inspection.
+    has_synced_writes = False
 
     def launch(self, members: Sequence[Member], disk: Disk) -> None:
         """Starts the members, and waits until all are ready."""
         for member in members:
-            member.start(self.command(member, members), disk)
+            self.start(member, members, disk)
         for member in members:
             self.wait_until_ready(member)
+
+    def start(self, member: Member, members: Sequence[Member], disk: Disk, *options: str) -> None:
+        slowing = [str(CONDITIONS), "disk", str(disk.sync_us), disk.kind]
+        slowing += [] if self.has_synced_writes else ["--only-fsync"]
+        member.start([*(slowing if disk.sync_us else []), *self.command(member, members), *options])
 
     def wait_until_ready(self, member: Member) -> None:
         wait_for_start(member.process, lambda: self.check_ready(member), OSError)
@@ -95,6 +106,7 @@ class ReplicatedSystem(System):
 
 class Millpond(ReplicatedSystem):
     name, adapter, scheme = "Millpond", "millpond", "http"
+    has_synced_writes = True
 
     def __init__(self, binary: Path) -> None:
         self._binary = binary
@@ -106,7 +118,7 @@ class Millpond(ReplicatedSystem):
             self._cluster(founder, "init", *addresses)
         for member in members:
             joining = [] if member is founder else ["--join", self._cluster(founder, "invite")["token"]]
-            member.start([*self.command(member, members), *joining], disk)
+            self.start(member, members, disk, *joining)
             self.wait_until_ready(member)
 
         def do_all_vote() -> bool:
@@ -136,11 +148,11 @@ class Millpond(ReplicatedSystem):
         return json.loads(subprocess.check_output(command, env=clean_environment()))
 
 
-class BullMq(System):
-    adapter, scheme = "bullmq", "redis"
+class Redis(System):
+    scheme = "redis"
 
-    def __init__(self) -> None:
-        self.name = bullmq_name()
+    def __init__(self, name: str, adapter: str) -> None:
+        self.name, self.adapter = name, adapter
 
     def command(self, member: Member, members: Sequence[Member]) -> list[str]:
         member.data.mkdir(exist_ok=True)

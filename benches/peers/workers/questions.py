@@ -20,7 +20,9 @@ from statistics import median
 from broker import HOST
 from command import directory_on_disk, positive, progress, run_main
 from processes import MeasurementError, Process, running, wait_until
-from question_servers import BullMq, Disk, Member, Millpond, Nats, Replica, ReplicatedSystem, System
+from question_servers import Disk, Member, Millpond, Nats, Redis, Replica, ReplicatedSystem, System
+from redis_options import redis_name
+from systems import bullmq_name
 
 Figures = dict[str, float]
 MILLION = 1_000_000
@@ -28,6 +30,9 @@ MIB = 1 << 20
 CATCH_UP_MAX_S = 20
 POLL_INTERVAL_S = 0.1
 LOAD_MAX_S = 600
+IDLE_WAIT_MAX_S = 5
+# A bare stream has no retries, so it answers only the questions about a rate.
+STREAM_QUESTIONS = {"rate", "shared"}
 
 
 @dataclass(frozen=True)
@@ -61,17 +66,19 @@ def main() -> int:
     options = parse_options()
     systems: list[System] = [Millpond(options.millpond)]
     if "bullmq" in options.peers and options.only != ["cluster"]:
-        systems.append(BullMq())
+        systems.append(Redis(bullmq_name(), "bullmq"))
     if "nats" in options.peers:
         # Most users of a NATS cluster rely on its replicas instead of syncs.
         systems += [Nats(syncs=True), Nats(syncs=False)] if options.only == ["cluster"] else [Nats(syncs=True)]
+    if "stream" in options.peers and STREAM_QUESTIONS.issuperset(options.only):
+        systems.append(Redis(f"{redis_name()} streams", "stream"))
     results: dict[System, list[Figures]] = {system: [{} for _ in range(options.rounds)] for system in systems}
     for number in range(options.rounds):
         for question in options.only:
             for system in systems:
                 try:
                     figures = ask(question, system, options)
-                except MeasurementError as error:
+                except (MeasurementError, OSError) as error:
                     if system is systems[0]:
                         raise
                     progress(f"round {number + 1}: {system.name}, {question} failed: {error}")
@@ -94,7 +101,18 @@ def ask(question: str, system: System, options: argparse.Namespace) -> Figures:
         trial = Trial(system, members, Disk(options.sync_us, options.disk), options)
         # The backlog is stored on the real disk, which only saves time.
         system.launch(members, Disk(0, options.disk) if question == "backlog" else trial.disk)
+        wait_until_idle(members)
         return QUESTIONS[question](trial)
+
+
+def wait_until_idle(members: Sequence[Member]) -> None:
+    """Waits until new servers have prepared their files. Those writes are no cost of the jobs, and would delay them."""
+    deadline, before = time.monotonic() + IDLE_WAIT_MAX_S, -MIB
+    while time.monotonic() < deadline:
+        if (written := sum(member.process.written_bytes() for member in members)) - before < MIB:
+            return
+        before = written
+        time.sleep(2 * POLL_INTERVAL_S)
 
 
 def rate_and_costs(trial: Trial) -> Figures:
@@ -112,15 +130,15 @@ def rate_and_costs(trial: Trial) -> Figures:
 def cold_backlog(trial: Trial) -> Figures:
     """Stores a backlog, kills the server, evicts its files from the page cache, and times the restart and the drain."""
     [server] = trial.members
+    figures = {"empty_disk_mib": server.disk_mib()}
     trial.run_load("fill", "backlog")
-    figures = {"backlog_memory_mib": server.process.anonymous_memory_mib()}
+    figures["backlog_memory_mib"] = server.process.anonymous_memory_mib()
     server.process.kill()
-    files = [path for path in server.data.rglob("*") if path.is_file()]
-    for path in files:
+    for path in server.files():
         with path.open("rb") as file:
             os.fsync(file)
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-    figures["backlog_disk_mib"] = sum(path.stat().st_blocks for path in files) * 512 / MIB
+    figures["backlog_disk_mib"] = server.disk_mib()
     began = time.monotonic()
     trial.system.launch(trial.members, trial.disk)
     figures["restart_s"] = time.monotonic() - began
@@ -137,9 +155,10 @@ def cluster(trial: Trial) -> Figures:
         wait_until([load], lambda: "sending" in load.log.read_text(), "start to send")
         killed = find_leader(system, members)
         killed.process.kill()
-        time.sleep(3 * trial.options.seconds)
+        # The downtime counts from the election, so that each system's member misses the same time of sends.
         leader = find_leader(system, [member for member in members if member is not killed])
-        killed.start(system.command(killed, members), trial.disk)
+        time.sleep(2 * trial.options.seconds)
+        system.start(killed, members, trial.disk)
         figures["catch_up_s"] = time_catch_up(system, killed, leader)
         os.kill(load.pid, signal.SIGUSR2)
         return figures | figures_of(load)
@@ -192,12 +211,13 @@ def print_medians(results: dict[System, list[Figures]]) -> None:
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="benches/peers/workers/run --questions", description=__doc__)
-    add, peers = parser.add_argument, ["bullmq", "nats"]
+    add, peers = parser.add_argument, ["bullmq", "nats", "stream"]
     usual = [question for question in QUESTIONS if question not in ("backlog", "cluster")]
     add("--millpond", type=Path, required=True, metavar="BINARY", help="the broker, built with optimization")
     text = "the questions to measure; cluster must come alone (default: all but backlog and cluster)"
     add("--only", nargs="+", choices=QUESTIONS, default=usual, help=text)
-    add("--peers", nargs="*", choices=peers, default=peers, help="the systems beside Millpond (default: both)")
+    text = "the systems beside Millpond; stream runs only if the questions are rate or shared (default: all)"
+    add("--peers", nargs="*", choices=peers, default=peers, help=text)
     add("--sync-us", type=int, default=2000, metavar="N", help="the time added to each sync, or 0 (default: 2000)")
     text = "whether syncs overlap, or run one at a time (default: overlapping)"
     add("--disk", choices=["overlapping", "serial"], default="overlapping", help=text)
@@ -223,6 +243,7 @@ QUESTIONS: dict[str, Callable[[Trial], Figures]] = {
     "send": lambda trial: trial.run_load("send"),
     "peak": lambda trial: trial.run_load("peak"),
     "rate": rate_and_costs,
+    "shared": lambda trial: trial.run_load("shared"),
     "slots": lambda trial: trial.run_load("slots"),
     "import": lambda trial: trial.run_load("import"),
     "storm": lambda trial: trial.run_load("storm"),

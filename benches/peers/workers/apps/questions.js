@@ -19,7 +19,7 @@ const SENDERS = 64;
 const LIGHT_RATE = 200;
 const P99_MAX_MS = 50;
 const RATE_MAX = 256_000;
-const SILENCE_MAX_MS = 60_000;
+const SILENCE_MAX_MS = 30_000;
 
 /** @type {Record<string, () => Promise<Record<string, number>>>} */
 const loads = {
@@ -29,16 +29,17 @@ const loads = {
     return { ...percentiles("send", sendsMs), ...percentiles("handler", waits(await collect(sendsMs.length))) };
   },
 
-  // Doubles the rate until it is too high, and then halves the last step three times.
+  // Doubles the rate until it is too high twice, and then halves the last step three times. With one try, a single
+  // pause of the machine would end the search.
   async peak() {
     const { queue, collect } = await warmUp();
     const isSustained = async (/** @type {number} */ rate) => {
-      const { length } = await sendSteadily(queue, rate, seconds / 3);
+      const { length } = await sendSteadily(queue, rate, seconds / 2);
       return quantile(waits(await collect(length)), 0.99) < P99_MAX_MS;
     };
     let low = 0;
     let high = 250;
-    for (; high < RATE_MAX && (await isSustained(high)); high *= 2) low = high;
+    for (; high < RATE_MAX && ((await isSustained(high)) || (await isSustained(high))); high *= 2) low = high;
     for (let step = 0; step < 3; step++) {
       const middle = (low + high) / 2;
       if (await isSustained(middle)) low = middle;
@@ -49,9 +50,12 @@ const loads = {
 
   async rate() {
     const { clients, collect } = await warmUp(SENDERS);
-    const began = nowMs();
-    const { length } = await sendEagerly(clients, () => nowMs() < began + 1000 * seconds);
-    return { jobs_per_s: (1000 * length) / (lastEnd(await collect(length)) - began), jobs: sent };
+    return { jobs_per_s: await timeSenders(clients, collect), jobs: sent };
+  },
+
+  async shared() {
+    const { queue, collect } = await warmUp();
+    return { shared_jobs_per_s: await timeSenders(Array(SENDERS).fill(queue), collect) };
   },
 
   async slots() {
@@ -104,26 +108,24 @@ const loads = {
     const { clients, collect } = await warmUp(16);
     let isStopped = false;
     process.on("SIGUSR2", () => (isStopped = true));
+    const began = nowMs();
     console.log("sending");
     const acksAt = await sendEagerly(clients, () => !isStopped);
     await collect(acksAt.length);
-    return {
-      failover_ms: quantile(
-        acksAt.map((at, nth) => at - (acksAt[nth - 1] ?? at)),
-        1,
-      ),
-    };
+    const gapsMs = acksAt.map((at, nth) => at - (acksAt[nth - 1] ?? began));
+    return { failover_ms: quantile(gapsMs, 1) };
   },
 
   async fill() {
-    await fill(await open(), backlog);
+    // With two batches in flight, the server and this process work at the same time.
+    await Promise.all([0, 1].map(async () => fill(await open(), backlog / 2)));
     return {};
   },
 
   async drain() {
     const collect = await startWorker({ slots: 256 });
     const first = await collect(1);
-    const runs = first.concat(await collect(backlog - first.length, 4000 * seconds));
+    const runs = first.concat(await collect(backlog - first.length, 3000 * seconds));
     return { drained_per_s: (1000 * runs.length) / (lastEnd(runs) - (runs[0]?.startedAt ?? NaN)) };
   },
 };
@@ -140,10 +142,17 @@ async function warmUp(clientCount = 1) {
   const first = await open();
   const collect = await startWorker({ slots: SLOTS });
   const clients = [first, ...(await Promise.all(Array.from({ length: clientCount - 1 }, () => open())))];
-  const end = nowMs() + 250 * seconds;
+  const end = nowMs() + 400 * seconds;
   const { length } = await sendEagerly(clientCount > 1 ? clients : Array(16).fill(first), () => nowMs() < end);
   await collect(length);
   return { queue: first, clients, collect };
+}
+
+/** Returns the jobs a second of eager senders, until the last handler. */
+async function timeSenders(/** @type {Queue[]} */ clients, /** @type {Collect} */ collect) {
+  const began = nowMs();
+  const { length } = await sendEagerly(clients, () => nowMs() < began + 1000 * seconds);
+  return (1000 * length) / (lastEnd(await collect(length)) - began);
 }
 
 /**

@@ -1,7 +1,7 @@
-// One interface to Millpond, BullMQ and NATS JetStream, for the loads in questions.js. Each keeps its finished jobs.
+// One interface to Millpond and its peers, for the loads in questions.js. Each keeps its finished jobs.
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { redisOptions, serverUrl } from "./workload.js";
+import { redisOptions, role, serverUrl } from "./workload.js";
 
 /**
  * @typedef {{ id: string, at: number, text: string }} Data
@@ -53,16 +53,60 @@ async function bullmq(name, slots) {
   };
 }
 
+/**
+ * A bare Redis stream, which has no retries.
+ * @type {(name: string, slots: number) => Promise<Queue>}
+ */
+async function stream(name, slots) {
+  const { Redis } = await import("ioredis");
+  // A shared client combines concurrent sends, as that of Millpond does.
+  const redis = new Redis({ ...redisOptions(), enableAutoPipelining: role === "shared" });
+  await redis.ping();
+  const send = (/** @type {Data} */ data) => redis.xadd(name, "*", "data", JSON.stringify(data));
+  return {
+    send,
+    sendMany: (batch) => Promise.all(batch.map(send)),
+    async work(handler) {
+      await redis.xgroup("CREATE", name, "run", 0, "MKSTREAM");
+      const run = async () => {
+        // The acks travel with the next read, in one write. Two writes could each wait for a sync.
+        for (let requests = redis.pipeline(); ; ) {
+          requests.xreadgroup("GROUP", "run", "one", "COUNT", slots, "BLOCK", 0, "STREAMS", name, ">");
+          const [error, read] = (await requests.exec())?.at(-1) ?? [];
+          if (error) throw error;
+          const [[, entries]] = /** @type {[[string, [string, [string, string]][]]]} */ (read);
+          await Promise.all(entries.map(([, [, json]]) => handler(JSON.parse(json))));
+          requests = redis.pipeline().xack(name, "run", ...entries.map(([id]) => id));
+        }
+      };
+      void run();
+    },
+  };
+}
+
 /** @type {(name: string, slots: number) => Promise<Queue>} */
 async function nats(name, slots) {
   const { connect, nanos } = await import("@nats-io/transport-node");
   const { AckPolicy, jetstreamManager } = await import("@nats-io/jetstream");
-  const connection = await connect({ servers: urls, reconnectTimeWait: 100, maxReconnectAttempts: -1 });
-  const manager = await jetstreamManager(connection, { checkAPI: false });
-  const stream = manager.jetstream();
+  const connectTo = async (/** @type {string[]} */ servers) => {
+    const connection = await connect({ servers, noRandomize: true, reconnectTimeWait: 100, maxReconnectAttempts: -1 });
+    return { connection, manager: await jetstreamManager(connection, { checkAPI: false }) };
+  };
+  let { connection, manager } = await connectTo(urls);
   await persist(() => manager.streams.add({ name, subjects: [name], num_replicas: urls.length, allow_atomic: true }));
-  // In a cluster, only a timeout tells a sender that the leader is gone.
-  const timeout = urls.length > 1 ? 500 : SEND_TIMEOUT_MS;
+  if (urls.length > 1) {
+    // Any other member would forward each request, which takes another round trip. A name ends with the URL's index.
+    const leader = await persist(async () => {
+      const url = urls[Number((await manager.streams.info(name)).cluster?.leader?.at(-1))];
+      if (!url) throw new Error("the stream has no leader");
+      return url;
+    });
+    await connection.close();
+    ({ connection, manager } = await connectTo([leader, ...urls.filter((url) => url !== leader)]));
+  }
+  const stream = manager.jetstream();
+  // Only a timeout tells a sender that the leader is gone. Under any other load, repeats would only add work.
+  const timeout = role === "failover" ? 500 : SEND_TIMEOUT_MS;
   return {
     send: (data) => persist(() => stream.publish(name, JSON.stringify(data), { msgID: data.id, timeout })),
     // An atomic batch shares its syncs, while pipelined publishes take one each.
@@ -97,7 +141,8 @@ async function nats(name, slots) {
 
 /**
  * Repeats a request to NATS, which fails while a cluster has no leader.
- * @param {() => Promise<unknown>} request
+ * @template T
+ * @param {() => Promise<T>} request
  */
 async function persist(request) {
   const deadline = Date.now() + SEND_TIMEOUT_MS;
@@ -113,7 +158,7 @@ async function persist(request) {
 
 /** Opens a queue of the system that SYSTEM names, on a client of its own. */
 export function open(name = "jobs", slots = 1) {
-  const connect = new Map(Object.entries({ millpond, bullmq, nats })).get(process.env.SYSTEM ?? "");
+  const connect = new Map(Object.entries({ millpond, bullmq, nats, stream })).get(process.env.SYSTEM ?? "");
   if (!connect) throw new Error(`there is no system ${process.env.SYSTEM}`);
   return connect(name, slots);
 }

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import os
 import secrets
 import shutil
 import socket
@@ -19,8 +20,6 @@ from processes import MeasurementError, Process, clean_environment, free_port, r
 from redis_options import redis_command, redis_name
 
 HERE = Path(__file__).resolve().parent
-# The script `run` builds it.
-PROGRAM = HERE.parents[2] / "target/peers/rust/release/millpond-rust-peers"
 # The number of clients that the 64 senders have.
 CLIENTS = {"separate": 64, "shared": 1}
 SYSTEMS = ["millpond", "apalis", "stream"]
@@ -114,7 +113,8 @@ def on_redis(system: str, options: argparse.Namespace, load: Result, directory: 
             "DURATION_MS": str(1000 * options.seconds),
             "POLL_INTERVAL_MS": str(options.apalis_poll_ms),
         }
-        return measure(server, [str(PROGRAM)], variables)
+        # The script `run` builds the program, and sets this variable.
+        return measure(server, [os.environ["RUST_PEERS"]], variables)
 
 
 def measure(

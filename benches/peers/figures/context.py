@@ -17,6 +17,7 @@ from typing import Self
 from processes import MeasurementError
 
 ROOT = Path(__file__).resolve().parents[3]
+NOT_THE_PRODUCT = ["benches", "docs", "tests", ".ci", "*.md"]
 
 
 @dataclass(frozen=True)
@@ -94,12 +95,14 @@ def real_sync_ms(directory: Path) -> float:
 
 
 def check_source(root: Path, binary: Path, written: Iterable[Path]) -> None:
-    """Checks that the binary and the benches come from one commit. Only the files that a run writes may differ."""
+    """Checks that the tree is committed, apart from the files that a run writes, and has the binary's product code."""
     if changed := _output("git", "-C", root, "status", "--porcelain", "--", *(f":!{path}" for path in written)):
         raise MeasurementError(f"commit these changes first, or make a --trial:\n{changed.rstrip()}")
-    head, built = _output("git", "-C", root, "rev-parse", "HEAD"), commit_of(binary)
-    if not head.startswith(built):
-        raise MeasurementError(f"{binary} is of commit {built}, not {head[:8]}; build it again, or make a --trial")
+    built = commit_of(binary)
+    product = (f":!{path}" for path in NOT_THE_PRODUCT)
+    if changed := _output("git", "-C", root, "diff", "--name-only", built, "HEAD", "--", *product):
+        advice = "build it again, or make a --trial"
+        raise MeasurementError(f"these files differ from commit {built} of {binary}; {advice}:\n{changed.rstrip()}")
 
 
 def commit_of(binary: Path) -> str:

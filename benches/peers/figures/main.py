@@ -1,11 +1,12 @@
-"""Measures the published figures on one commit, and writes the performance page, its chart and the README's figures.
+"""Measures the published figures on one commit, and writes the pages that show them.
 
-Each part's results are kept under target/figures. Repeat the command to resume a run.
+Each part's results are saved under target/figures as it ends. Repeat the command to resume a run.
 The goals and their figures go to standard output.
 """
 
 import argparse
 import json
+import math
 import shutil
 import signal
 import time
@@ -18,11 +19,13 @@ import pages
 import tools
 from command import directory_on_disk, progress, run_main
 from context import ROOT, Context, CpuTimes, check_source, real_sync_ms
-from parts import PARTS, Part
+from parts import PARTS, Part, merge
 from processes import MeasurementError
 
 OPTIMIZED = ["release", "dist"]
 BUSY_PERCENT = 15
+# A part is called again only if this multiple of its last duration is left.
+MARGIN = 1.25
 
 
 def main() -> int:
@@ -32,29 +35,31 @@ def main() -> int:
     options = parse_options()
     is_trial = options.trial or options.quick
     results = ROOT / "target/figures" / ("quick" if options.quick else "trial" if options.trial else "published")
+    failures = []
     if not options.render:
         if not is_trial:
             check_source(ROOT, options.binary, pages.WRITTEN)
         # Fail now, and not after the whole run, if the README has no place for the figures.
         pages.update_readme((ROOT / pages.README).read_text(), "", "")
         begin(results, options)
-        parts = [part for part in PARTS if part.name in (options.only or missing(results))]
-        programs = tools.prepare(parts, options.profile, options.without, results, has_iggy=bool(options.iggy))
+        parts = [part for part in PARTS if part.name in (options.only or [part.name]) and part.name not in options.skip]
+        programs = tools.prepare(parts, options, results)
         if options.prepare:
             return 0
-        if failed := measure_all(parts, programs, results, options):
-            raise MeasurementError(f"these parts failed: {', '.join(failed)}; repeat the command to try them again")
-    measured = {part.name: read(results, part.name) for part in PARTS if part.name not in missing(results)}
+        failures = measure_all(parts, programs, results, options)
+    if not (measured := read_parts(results)):
+        raise MeasurementError(f"{results} has no results")
     print(goals.report({name: part["report"] for name, part in measured.items()}), flush=True)
-    if names := missing(results):
-        progress(f"nothing is written until these parts are measured: {', '.join(names)}")
-        return int(options.render)
     context = Context(**read(results, "context"))
     for name, text in pages.render(context, measured, (ROOT / pages.README).read_text()).items():
         path = results / name.name if is_trial else ROOT / name
         path.write_text(text)
         progress(f"wrote {path}")
-    return 0
+    for failure in failures:
+        progress(f"error: {failure}")
+    if missing := [part.name for part in PARTS if part.name not in measured]:
+        progress(f"the pages say that these parts have no results: {', '.join(missing)}")
+    return int(bool(failures))
 
 
 def parse_options() -> argparse.Namespace:
@@ -65,7 +70,12 @@ def parse_options() -> argparse.Namespace:
     add("--profile", choices=[*OPTIMIZED, "dev"], help=text)
     text = f"measure this part alone, even if it has results; may be repeated ({', '.join(names)})"
     add("--only", action="append", choices=names, metavar="PART", help=text)
-    text = f"leave this server out of the part servers; may be repeated ({', '.join(peers)})"
+    add("--skip", action="append", default=[], choices=names, metavar="PART", help="leave it out; may be repeated")
+    text = "every part runs once, and then gets more rounds until this time is over (default: 21.5)"
+    add("--minutes", type=float, default=21.5, metavar="N", help=text)
+    add("--peers-program", type=Path, metavar="FILE", help="use this build of millpond-peers instead of compiling")
+    add("--rust-program", type=Path, metavar="FILE", help="use this build of benches/peers/rust instead of compiling")
+    text = f"leave this server out of the fast disk's parts; may be repeated ({', '.join(peers)})"
     add("--without", action="append", default=[], choices=peers, metavar="PEER", help=text)
     text = "also measure this server of Apache Iggy 0.8, which the run cannot install"
     add("--iggy-server", dest="iggy", type=Path, metavar="FILE", help=text)
@@ -75,17 +85,19 @@ def parse_options() -> argparse.Namespace:
     step("--prepare", action="store_true", help="only install and build what the run needs")
     step("--render", action="store_true", help="only write the pages, from the kept results")
     add("--trial", action="store_true", help="accept any tree and binary, and write only under target/figures")
-    add("--quick", action="store_true", help="a trial with the smallest sizes, and fewer peers")
+    add("--quick", action="store_true", help="a trial with one call of each part, the smallest sizes, and fewer peers")
     options = parser.parse_args()
     if options.render:
         return options
     if not options.binary or not options.binary.is_file():
         parser.error("BINARY must be a file, such as target/release/millpond")
-    if options.iggy and not options.iggy.is_file():
-        parser.error(f"there is no server at {options.iggy}")
+    for name in ("iggy", "peers_program", "rust_program"):
+        if file := getattr(options, name):
+            if not file.is_file():
+                parser.error(f"there is no program at {file}")
+            setattr(options, name, file.resolve())
     if options.quick:
         options.without, options.iggy = [*peers, "iggy"], None
-    options.iggy = options.iggy and options.iggy.resolve()
     options.binary, options.directory = options.binary.resolve(), options.directory.resolve()
     built_in = options.binary.parent.name
     options.profile = options.profile or (built_in if built_in in OPTIMIZED else "dev")
@@ -99,47 +111,58 @@ def begin(results: Path, options: argparse.Namespace) -> None:
     context = Context.collect(options.binary, options.profile, options.directory)
     if options.restart and results.exists():
         shutil.rmtree(results)
-    if (results / "context.json").exists():
-        kept = Context(**read(results, "context"))
-        if differences := replace(kept, date=context.date).differences(context):
-            raise MeasurementError(f"the results in {results} differ in {differences}; --restart discards them")
-    if len(missing(results)) == len(PARTS):
+    if not read_parts(results):
         write(results, "context", asdict(context))
+    elif differences := replace(Context(**read(results, "context")), date=context.date).differences(context):
+        raise MeasurementError(f"the results in {results} differ in {differences}; --restart discards them")
 
 
 def measure_all(parts: list[Part], programs: dict[str, Path], results: Path, options: argparse.Namespace) -> list[str]:
-    """Returns the names of the parts that failed."""
-    failed = []
-    for index, part in enumerate(parts):
-        left = "" if options.quick else f", about {sum(later.minutes for later in parts[index:]):.0f} minutes left"
-        progress(f"\n=== {part.name} ({index + 1} of {len(parts)}{left})")
+    """Calls each part once, and then again while there is time. Returns a sentence for each call that failed."""
+    kept = {} if options.only else read_parts(results)
+    began, failures = time.monotonic(), []
+    firsts = [part for part in parts if part.name not in kept]
+    others = [] if options.quick else [part for part in parts for _ in range(part.calls - (part in firsts))]
+    for index, part in enumerate([*firsts, *others]):
+        calls = kept[part.name]["calls"] if part.name in kept else []
+        elapsed_s = time.monotonic() - began
+        limit_s = math.inf if options.quick else 2 * part.seconds + 30
+        if index >= len(firsts):
+            limit_s = min(limit_s, 60 * options.minutes - elapsed_s)
+            if len(calls) >= part.calls or MARGIN * (calls[-1]["seconds"] if calls else part.seconds) > limit_s:
+                continue
+        progress(f"\n=== {part.name}, call {len(calls) + 1}, after {elapsed_s / 60:.1f} minutes")
         try:
-            write(results, part.name, measure(part, programs[part.program], options))
-        except MeasurementError as error:
-            progress(f"error: {part.name}: {error}")
-            failed.append(part.name)
-    return failed
+            call, report = measure(part, programs[part.program], limit_s, options)
+            report = merge(kept[part.name]["report"], report) if calls else report
+        except (MeasurementError, OSError, ValueError) as error:
+            failures.append(f"{part.name} failed: {error}")
+            progress(f"error: {failures[-1]}")
+            continue
+        kept[part.name] = {"calls": [*calls, call], "report": report}
+        write(results, part.name, kept[part.name])
+    return failures
 
 
-def measure(part: Part, program: Path, options: argparse.Namespace) -> dict[str, Any]:
-    before = CpuTimes.now()
-    time.sleep(1)
+def measure(part: Part, program: Path, limit_s: float, options: argparse.Namespace) -> tuple[dict[str, Any], Any]:
+    """Returns the circumstances of one call, and its report."""
+    began, before = time.monotonic(), CpuTimes.now()
+    time.sleep(0.5)
     if (busy := CpuTimes.now().since(before).busy_percent()) > BUSY_PERCENT:
         progress(f"warning: other processes use {busy:.0f}% of the CPU time, which distorts the figures")
-    began, before = time.monotonic(), CpuTimes.now()
     with directory_on_disk(options.directory) as directory:
         # PostgreSQL may run as another user.
         directory.chmod(0o711)
         sync_ms = real_sync_ms(directory)
         arguments = part.arguments(options.binary, directory, options.without, options.iggy, is_quick=options.quick)
-        report = part.parse(*tools.run([*part.conditions, str(program), *arguments]))
+        report = part.parse(*tools.run([*part.conditions, str(program), *arguments], limit_s))
     seconds, stolen = round(time.monotonic() - began), CpuTimes.now().since(before).stolen_percent()
     progress(f"{part.name} took {seconds} s")
-    return {"arguments": arguments, "seconds": seconds, "stolen_percent": stolen, "sync_ms": sync_ms, "report": report}
+    return {"arguments": arguments, "seconds": seconds, "stolen_percent": stolen, "sync_ms": sync_ms}, report
 
 
-def missing(results: Path) -> list[str]:
-    return [part.name for part in PARTS if not (results / f"{part.name}.json").exists()]
+def read_parts(results: Path) -> dict[str, Any]:
+    return {part.name: read(results, part.name) for part in PARTS if (results / f"{part.name}.json").exists()}
 
 
 def read(results: Path, name: str) -> Any:
@@ -147,7 +170,7 @@ def read(results: Path, name: str) -> Any:
 
 
 def write(results: Path, name: str, value: object) -> None:
-    """Writes a whole file or none, because a file's existence marks its part as done."""
+    """Writes a whole file or none, so that an interrupted run can resume."""
     results.mkdir(parents=True, exist_ok=True)
     (partial := results / "partial").write_text(json.dumps(value, indent=1))
     partial.replace(results / f"{name}.json")

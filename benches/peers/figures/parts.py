@@ -1,4 +1,4 @@
-"""The parts of a run. Each is one call of a bench, whose JSON output is kept."""
+"""The parts of a run. Each calls one bench once or several times, and its JSON output is kept."""
 
 import json
 from collections.abc import Collection
@@ -11,8 +11,8 @@ from processes import MeasurementError
 SYNC_US, ROUND_TRIP_US = 2000, 1000
 CONDITIONS = str(Path(__file__).resolve().parents[1] / "conditions/run")
 FAR = (CONDITIONS, "network", str(ROUND_TRIP_US))
-FAR_AND_SLOW = (*FAR, CONDITIONS, "disk", str(SYNC_US), "overlapping")
-FAR_AND_SERIAL = (*FAR, CONDITIONS, "disk", str(SYNC_US), "serial")
+SLOW = (CONDITIONS, "disk", str(SYNC_US), "overlapping")
+SERIAL = (CONDITIONS, "disk", str(SYNC_US), "serial")
 
 
 @dataclass(frozen=True)
@@ -20,8 +20,10 @@ class Part:
     name: str
     # `peers` is millpond-peers, and any other name is a directory in benches/peers/.
     program: str
-    # An estimate for two quiet cores.
-    minutes: float
+    # How often the bench is called if there is time. Each further call adds a round to the report.
+    calls: int
+    # An estimate for one call on two quiet cores.
+    seconds: int
     options: str
     # The sizes of a published run, and those of `--quick`.
     full: str
@@ -46,40 +48,58 @@ class Part:
         return arguments
 
     def parse(self, status: int, output: str) -> Any:
-        """Returns the report. A peer's failed round does not fail the part, as the page shows it."""
+        """Returns the report. A failed workload of millpond-peers does not fail the part, as the pages show it."""
         if status and not (status == 1 and output and self.peers):
             raise MeasurementError(f"the bench exited with {status}")
-        report = json.loads(output)
-        if self.peers:
-            failures = [error for row in report["results"] if row["server"] == "millpond" for error in row["failures"]]
-            if failures:
-                raise MeasurementError(f"Millpond failed: {failures[0]}")
-        return report
+        return json.loads(output)
 
 
-ASK = f"--questions --sync-us {SYNC_US}"
-ASK_QUICKLY = "--rounds 1 --seconds 0.5"
-RUST, RUST_QUICKLY = "--rounds 3 --seconds 2", "--rounds 1 --seconds 1"
+def merge(earlier: Any, later: Any) -> Any:
+    """Returns one report with the rounds of two calls of the questions, or of the bench in Rust."""
+    key = "systems" if "systems" in later else "loads"
+    rows = [new | {"rounds": old["rounds"] + new["rounds"]} for old, new in zip(earlier[key], later[key], strict=True)]
+    # The ratios are those of one call.
+    return {name: value for name, value in later.items() if name != "ratios"} | {key: rows}
+
+
+def _ask(name: str, calls: int, seconds: int, options: str, *, scale_s: int = 2, is_far: bool = True) -> Part:
+    options = f"--questions --sync-us {SYNC_US} --rounds 1 {options}"
+    quick = "--seconds 0.5 --backlog 10000"
+    return Part(name, "workers", calls, seconds, options, f"--seconds {scale_s}", quick, FAR if is_far else ())
+
+
+def _rust(name: str, calls: int, seconds: int, options: str, *conditions: str) -> Part:
+    return Part(name, "rust", calls, seconds, f"--rounds 1 {options}", "--seconds 2", "--seconds 1", conditions)
+
+
+def _drain(name: str, seconds: int, options: str, jobs: int) -> Part:
+    sizes = f"--rounds 2 --jobs {jobs}", "--rounds 1 --jobs 2000"
+    return Part(name, "workers", 1, seconds, options, *sizes, (*FAR, *SLOW))
+
+
+CLUSTERS = ("nats", "nats-batch")
 SERVERS = ("redis", "nats", "nats-batch", "beanstalkd", "postgres", "rabbitmq", "iggy")
 
+# After one call of each, the earlier parts are the first to get their other calls.
 PARTS = [
-    Part("questions", "workers", 7.5, ASK, "--rounds 3", ASK_QUICKLY, FAR),
-    Part("serial", "workers", 1, f"{ASK} --disk serial --only rate", "--rounds 3", ASK_QUICKLY, FAR),
-    Part("cluster", "workers", 3, f"{ASK} --only cluster", "--rounds 2", f"{ASK_QUICKLY} --peers", FAR),
-    Part("backlog", "workers", 3, f"{ASK} --only backlog", "--rounds 1", f"{ASK_QUICKLY} --backlog 10000", FAR),
-    Part("rust", "rust", 1, "--slots 32", RUST, RUST_QUICKLY, FAR_AND_SLOW),
-    Part("rust-serial", "rust", 0.5, "--slots 32 --clients separate", RUST, RUST_QUICKLY, FAR_AND_SERIAL),
-    Part(
-        "workers",
-        "workers",
-        1.5,
-        "--application --strict --no-idle",
-        "--rounds 2 --jobs 4000",
-        "--rounds 1 --jobs 1000",
-        FAR_AND_SLOW,
-    ),
-    Part("celery", "workers", 1, "--celery", "--rounds 2 --jobs 6000", "--rounds 1 --jobs 1000", FAR_AND_SLOW),
-    Part("fast", "workers", 0.5, "--questions --sync-us 0 --only rate --peers bullmq", "--rounds 3", ASK_QUICKLY),
-    Part("rust-fast", "rust", 1, "--slots 32", RUST, RUST_QUICKLY),
-    Part("servers", "peers", 4.5, "--quick", "--rounds 1", "--rounds 1", peers=SERVERS),
+    _ask("rate", 3, 36, "--only rate shared"),
+    _rust("rust", 3, 19, "--slots 32", *FAR, *SLOW),
+    _ask("send", 3, 18, "--only send", scale_s=3),
+    _rust("rust-local", 3, 19, "--slots 32", *SLOW),
+    _ask("local", 2, 14, "--only rate --peers bullmq stream", is_far=False),
+    _ask("serial", 2, 19, "--only rate --disk serial"),
+    _rust("rust-serial", 2, 10, "--slots 32 --clients separate", *FAR, *SERIAL),
+    _rust("rust-slots", 2, 10, "--slots 1024 --clients separate", *FAR, *SLOW),
+    _rust("rust-fast", 2, 19, "--slots 32"),
+    _ask("fast", 2, 27, "--only rate shared --peers bullmq stream --sync-us 0", is_far=False),
+    _ask("slots", 2, 13, "--only slots"),
+    _ask("import", 2, 16, "--only import"),
+    _ask("storm", 2, 13, "--only storm", scale_s=3),
+    _ask("peak", 2, 41, "--only peak"),
+    _ask("cluster", 2, 90, "--only cluster"),
+    _drain("workers", 80, "--application --strict --no-idle", 4000),
+    _drain("celery", 60, "--celery", 6000),
+    _ask("backlog", 1, 130, "--only backlog"),
+    Part("cluster-batches", "peers", 1, 70, "--quick --clusters --rounds 1 --failovers 0", "", "", peers=CLUSTERS),
+    Part("servers", "peers", 1, 250, "--quick --rounds 1", "", "", peers=SERVERS),
 ]

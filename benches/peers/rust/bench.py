@@ -42,7 +42,8 @@ class Result:
     slots: int
     system: str
     name: str
-    rounds: list[Round]
+    # `None` stands for a round in which a peer has failed.
+    rounds: list[Round | None]
 
 
 @dataclass(frozen=True)
@@ -73,14 +74,22 @@ def main() -> int:
     }
     for number in range(1, options.rounds + 1):
         for (clients, slots, system), result in results.items():
-            with directory_on_disk(options.directory) as directory:
-                result.rounds.append(systems[system][1](options, result, directory))
-            rate = result.rounds[-1].jobs_per_s
-            progress(f"round {number}: {result.name}, {clients}, {slots} slots: {rate:,.0f} jobs/s")
+            case = f"round {number}: {result.name}, {clients}, {slots} slots"
+            try:
+                with directory_on_disk(options.directory) as directory:
+                    measured = systems[system][1](options, result, directory)
+            except (MeasurementError, OSError, subprocess.SubprocessError) as error:
+                if system == "millpond":
+                    raise
+                result.rounds.append(None)
+                progress(f"{case} failed: {error}")
+            else:
+                result.rounds.append(measured)
+                progress(f"{case}: {measured.jobs_per_s:,.0f} jobs/s")
     ratios = [
         ratio(results[clients, slots, "millpond"], result)
         for (clients, slots, system), result in results.items()
-        if system != "millpond" and "millpond" in options.systems
+        if system != "millpond" and "millpond" in options.systems and any(result.rounds)
     ]
     if options.output == "json":
         settings = {name: vars(options)[name] for name in ("seconds", "apalis_poll_ms")}
@@ -143,7 +152,7 @@ def loopback_packets() -> int:
 
 
 def ratio(own: Result, peer: Result) -> Ratio:
-    pairs = list(zip(own.rounds, peer.rounds, strict=True))
+    pairs = [(one, other) for one, other in zip(own.rounds, peer.rounds, strict=True) if one and other]
     if not all(other.cpu_us_per_job for _, other in pairs):
         raise MeasurementError(f"{peer.name} has used no measurable CPU time; raise --seconds")
     rate = median(one.jobs_per_s / other.jobs_per_s for one, other in pairs)
@@ -155,10 +164,13 @@ def print_tables(results: Mapping[tuple[str, int, str], Result], ratios: list[Ra
     print("| clients | slots | system | jobs a second | server CPU per job, µs | packets per job | syncs per job |")
     print("|---|---|---|---|---|---|---|")
     for result in results.values():
-        rates = spread([one.jobs_per_s for one in result.rounds], ",.0f")
-        cpu = spread([one.cpu_us_per_job for one in result.rounds], ",.1f")
-        packets = median(one.packets_per_job for one in result.rounds)
-        syncs = [one.syncs_per_job for one in result.rounds if one.syncs_per_job is not None]
+        if not (rounds := [one for one in result.rounds if one]):
+            print(f"| {result.clients} | {result.slots} | {result.name} | failed | | | |")
+            continue
+        rates = spread([one.jobs_per_s for one in rounds], ",.0f")
+        cpu = spread([one.cpu_us_per_job for one in rounds], ",.1f")
+        packets = median(one.packets_per_job for one in rounds)
+        syncs = [one.syncs_per_job for one in rounds if one.syncs_per_job is not None]
         counts = f"{packets:.2f} | {f'{median(syncs):.3f}' if syncs else ''}"
         print(f"| {result.clients} | {result.slots} | {result.name} | {rates} | {cpu} | {counts} |")
     if ratios:

@@ -18,8 +18,8 @@ def draw(comparisons: Iterable[Comparison]) -> str:
     for comparison in comparisons:
         title = f"{comparison.title[0].upper()}{comparison.title[1:]}: {comparison.measures[0].heading}"
         shapes.append(f'<text x="{MARGIN}" y="{y + 14}" class="title">{escape(title)}</text>')
-        bars = [(row, value) for row in (comparison.own, *comparison.peers) if (value := row.values[0])]
-        scale = BAR / max(value.max for _, value in bars)
+        bars = [(row, value) for row in (comparison.own, *comparison.peers) if (value := row.figure(0))]
+        scale = BAR / max((value.max for _, value in bars), default=1)
         for row, value in bars:
             y += ROW
             kind = "own" if row is comparison.own else "synced" if row.syncs else "unsynced"

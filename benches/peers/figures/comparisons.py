@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from tables import Comparison, Measure, Row, Spread, higher, lower
+from tables import Cell, Comparison, Measure, Row, Spread, higher, lower
 
 SERVERS = {
     "redis": "Redis {} streams",
@@ -18,32 +18,59 @@ SERVERS = {
 WAITS = ["median_wait_ms", "longest_wait_ms"]
 # A measure, with the part and the figure that hold it, or with the workload and the field of millpond-peers.
 Column = tuple[Measure, str, str]
+
+
+def _rates(part: str) -> list[Column]:
+    return [
+        (higher("jobs a second"), part, "jobs_per_s"),
+        (higher("from one shared client"), part, "shared_jobs_per_s"),
+    ]
+
+
+def _rust_rates(part: str, slots_part: str) -> list[Column]:
+    return [
+        *_rates(part),
+        (higher("with 1,024 slots"), slots_part, "jobs_per_s"),
+        (higher("with 1,024 slots and a shared client"), slots_part, "shared_jobs_per_s"),
+    ]
+
+
 # By the name that the template has for the table: its title and its columns.
 QUESTIONS: dict[str, tuple[str, list[Column]]] = {
     "send": (
         "the time of one job",
         [
-            (lower("send, median ms"), "questions", "send_p50_ms"),
-            (lower("send, p99 ms"), "questions", "send_p99_ms"),
-            (lower("to its handler, median ms"), "questions", "handler_p50_ms"),
-            (lower("to its handler, p99 ms"), "questions", "handler_p99_ms"),
+            (lower("send, median ms"), "send", "send_p50_ms"),
+            (lower("send, p99 ms"), "send", "send_p99_ms"),
+            (lower("to its handler, median ms"), "send", "handler_p50_ms"),
+            (lower("to its handler, p99 ms"), "send", "handler_p99_ms"),
         ],
     ),
     "rate": (
-        "one job per request",
+        "single jobs in Node",
         [
-            (higher("jobs a second"), "questions", "jobs_per_s"),
-            (higher("jobs a second with one sync at a time"), "serial", "jobs_per_s"),
-            (higher("jobs a second with a p99 under 50 ms"), "questions", "peak_per_s"),
+            *_rates("rate"),
+            (higher("with one sync at a time"), "serial", "jobs_per_s"),
+            (higher("with a p99 under 50 ms"), "peak", "peak_per_s"),
         ],
     ),
-    "slots": ("a worker's slots", [(higher("busy, %"), "questions", "busy_percent")]),
+    "rust": (
+        "single jobs in Rust",
+        [
+            *_rust_rates("rust", "rust-slots"),
+            (higher("with one sync at a time"), "rust-serial", "jobs_per_s"),
+            (lower("server CPU per job, µs"), "rust", "cpu_us_per_job"),
+        ],
+    ),
+    "local": ("single jobs in Node, without round trips", _rates("local")),
+    "rust_local": ("single jobs in Rust, without round trips", _rates("rust-local")),
+    "slots": ("a worker's slots", [(higher("busy, %"), "slots", "busy_percent")]),
     "beside_import": (
         "beside an import",
         [
-            (lower("send, median ms"), "questions", "beside_import_p50_ms"),
-            (lower("send, p99 ms"), "questions", "beside_import_p99_ms"),
-            (higher("jobs imported a second"), "questions", "imported_per_s"),
+            (lower("send, median ms"), "import", "beside_import_p50_ms"),
+            (lower("send, p99 ms"), "import", "beside_import_p99_ms"),
+            (higher("jobs imported a second"), "import", "imported_per_s"),
         ],
     ),
     "cluster": (
@@ -68,22 +95,23 @@ QUESTIONS: dict[str, tuple[str, list[Column]]] = {
     "storm": (
         "retries in a storm",
         [
-            (lower("median lateness, ms"), "questions", "lateness_p50_ms"),
-            (lower("p99 lateness, ms"), "questions", "lateness_p99_ms"),
+            (lower("median lateness, ms"), "storm", "lateness_p50_ms"),
+            (lower("p99 lateness, ms"), "storm", "lateness_p99_ms"),
         ],
     ),
     "costs": (
         "a million jobs",
         [
-            (lower("server CPU, s"), "questions", "cpu_s_per_million"),
-            (lower("syncs"), "questions", "syncs_per_million"),
-            (lower("written, MiB"), "questions", "written_mib_per_million"),
+            (lower("server CPU, s"), "rate", "cpu_s_per_million"),
+            (lower("syncs"), "rate", "syncs_per_million"),
+            (lower("written, MiB"), "rate", "written_mib_per_million"),
         ],
     ),
 }
-FAST: list[Column] = [
-    (higher("jobs a second"), "fast", "jobs_per_s"),
-    (lower("server CPU for a million jobs, s"), "fast", "cpu_s_per_million"),
+FAST: list[Column] = [*_rates("fast"), (lower("server CPU per job, µs"), "fast", "cpu_s_per_million")]
+FAST_RUST: list[Column] = [
+    *_rust_rates("rust-fast", "rust-fast-slots"),
+    (lower("server CPU per job, µs"), "rust-fast", "cpu_us_per_job"),
 ]
 RETRIES: list[Column] = [
     (higher("jobs a second"), "fail_once", "per_second"),
@@ -103,42 +131,25 @@ LATENCY: list[Column] = [
 
 
 def questions(title: str, reports: Mapping[str, Any], columns: Sequence[Column]) -> Comparison:
-    """A column names its part and its figure. The first column's part lists the systems, with Millpond first."""
+    """A column names its part and its figure. Each part lists Millpond first, and may lack some of the peers."""
+    rounds = {
+        (part, system["name"], system["syncs"]): system["rounds"]
+        for _, part, _ in columns
+        if part in reports
+        for system in reports[part]["systems"]
+    }
 
-    def spread(system: Any, part: str, figure: str) -> Spread | None:
-        same = next(
-            other
-            for other in reports[part]["systems"]
-            if other["name"] == system["name"] and other["syncs"] == system["syncs"]
-        )
-        values = [one[figure] for one in same["rounds"] if figure in one]
-        return Spread.of(values) if values else None
+    def cell(part: str, name: str, syncs: bool, figure: str) -> Cell:
+        if (part, name, syncs) not in rounds:
+            return "not measured"
+        values = [one[figure] for one in rounds[part, name, syncs] if figure in one]
+        return Spread.of(values) if values else "failed"
 
     own, *peers = (
-        Row(system["name"], system["syncs"], [spread(system, part, figure) for _, part, figure in columns])
-        for system in reports[columns[0][1]]["systems"]
+        Row(name, syncs, [cell(part, name, syncs, figure) for _, part, figure in columns])
+        for name, syncs in dict.fromkeys(key[1:] for key in rounds) or [("Millpond", True)]
     )
     return Comparison(title, [measure for measure, _, _ in columns], own, peers)
-
-
-def rust(title: str, report: Any, serial: Any = None) -> Comparison:
-    """Has a column for the disk that syncs one at a time, if that part's report is given."""
-    columns = [
-        (higher("jobs a second"), report, "separate", "jobs_per_s"),
-        (higher("jobs a second from one shared client"), report, "shared", "jobs_per_s"),
-        *([(higher("jobs a second with one sync at a time"), serial, "separate", "jobs_per_s")] if serial else []),
-        (lower("server CPU per job, µs"), report, "separate", "cpu_us_per_job"),
-    ]
-
-    def spread(name: str, source: Any, clients: str, field: str) -> Spread:
-        load = next(load for load in source["loads"] if load["name"] == name and load["clients"] == clients)
-        return Spread.of(one[field] for one in load["rounds"])
-
-    own, *peers = (
-        Row(name, True, [spread(name, source, clients, field) for _, source, clients, field in columns])
-        for name in dict.fromkeys(load["name"] for load in report["loads"])
-    )
-    return Comparison(title, [measure for measure, *_ in columns], own, peers)
 
 
 def workers(report: Any) -> list[Comparison]:
@@ -174,22 +185,24 @@ def servers(title: str, report: Any, columns: list[Column]) -> Comparison:
     return Comparison(title, [measure for measure, _, _ in columns], own, [row for row in rows if row is not own])
 
 
-def gaps(report: Any, peers: Iterable[str]) -> list[str]:
-    """Returns a sentence for each peer that was left out, or that failed in some rounds."""
+def gaps(report: Any, peers: Iterable[str], subject: str) -> list[str]:
+    """Returns a sentence for each peer that was left out, or that failed in some workloads."""
     sentences = []
     for peer in peers:
         name, rows = SERVERS[peer].replace(" {}", ""), [row for row in report["results"] if row["server"] == peer]
         if not rows:
-            sentences.append(f"{name} was not measured on the fast disk.")
+            sentences.append(f"{name} was not measured as {subject} on the fast disk.")
         elif failed := sum(len(row["failures"]) for row in rows):
-            sentences.append(f"On the fast disk, {name} failed in {failed} of its measurements.")
+            sentences.append(f"As {subject} on the fast disk, {name} failed in {failed} of its measurements.")
     return sentences
 
 
 def failed_rounds(report: Any) -> list[str]:
-    """Returns the names of the peers that lack one of Millpond's figures in some round of the questions."""
+    """Returns the names of the peers that lack one of Millpond's figures in some round."""
     own, *peers = report["systems"]
-    return [peer["name"] for peer in peers if any(own["rounds"][0].keys() - one.keys() for one in peer["rounds"])]
+    # Only Millpond counts its syncs in the bench in Rust.
+    expected = {figure for figure in own["rounds"][0] if not figure.endswith("syncs_per_job")}
+    return [peer["name"] for peer in peers if any(expected - one.keys() for one in peer["rounds"])]
 
 
 def _worker_pair(title: str, pair: Any) -> Comparison:
@@ -206,5 +219,5 @@ def _name(report: Any, server: str) -> str:
     return SERVERS[server].format(re.findall(r"\d+(?:\.\d+)+", report["versions"][server])[0])
 
 
-def _spread(summary: Any, field: str) -> Spread | None:
-    return Spread(**summary[field]).per(1000 if field.endswith("_us") else 1) if summary[field] else None
+def _spread(summary: Any, field: str) -> Cell:
+    return Spread(**summary[field]).per(1000 if field.endswith("_us") else 1) if summary[field] else "failed"

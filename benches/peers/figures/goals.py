@@ -1,4 +1,4 @@
-"""The goals for speed, and their figures in a run. A missed goal does not fail the run."""
+"""Millpond's rates over its peers', and the goals for speed. A missed goal does not fail the run."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -6,6 +6,15 @@ from statistics import median
 from typing import Any, Literal
 
 from tables import table
+
+# By the name of the ratio: the start of the peer's name, and the parts with round trips, without, and on the fast disk.
+RATIOS = {
+    "Rust over apalis": ("apalis", ["rust", "rust-local", "rust-fast"]),
+    "Rust over a bare Redis stream": ("Redis", ["rust", "rust-local", "rust-fast"]),
+    "Node over BullMQ": ("BullMQ", ["rate", "local", "fast"]),
+    "Node over a bare Redis stream": ("Redis", ["rate", "local", "fast"]),
+}
+CLIENTS = {"separate": "jobs_per_s", "shared": "shared_jobs_per_s"}
 
 
 @dataclass(frozen=True)
@@ -31,28 +40,41 @@ def report(reports: Mapping[str, Any]) -> str:
     return table(["figure", "measured", "goal", "result"], lines)
 
 
-def _rust_rounds(report: Any, system: str, clients: str) -> Any:
-    return next(load["rounds"] for load in report["loads"] if load["system"] == system and load["clients"] == clients)
+def ratios(reports: Mapping[str, Any]) -> str:
+    """Returns a table of each ratio's median over the rounds, with their range."""
+
+    def cell(part: str, peer: str, figure: str) -> str:
+        if not (rounds := _round_ratios(reports[part], peer, figure) if part in reports else []):
+            return "not measured"
+        return f"{median(rounds):.2f}" + (f" ({min(rounds):.2f}-{max(rounds):.2f})" if len(rounds) > 1 else "")
+
+    lines = [
+        [name, clients, *(cell(part, peer, figure) for part in parts)]
+        for name, (peer, parts) in RATIOS.items()
+        for clients, figure in CLIENTS.items()
+    ]
+    return table(["Millpond's rate", "clients", "slow syncs and round trips", "slow syncs", "fast disk"], lines)
 
 
-def _median_ratio(own: Any, peer: Any) -> float | None:
+def _round_ratios(report: Any, peer: str, figure: str) -> list[float]:
     """Leaves out the rounds in which the peer has failed."""
-    pairs = zip(own, peer, strict=True)
-    ratios = [one["jobs_per_s"] / other["jobs_per_s"] for one, other in pairs if "jobs_per_s" in other]
-    return float(median(ratios)) if ratios else None
-
-
-def _rust_over(peer: str, clients: str) -> Callable[[Any], float | None]:
-    return lambda report: _median_ratio(_rust_rounds(report, "millpond", clients), _rust_rounds(report, peer, clients))
-
-
-def _over_bullmq(report: Any) -> float | None:
     own, *peers = report["systems"]
-    return _median_ratio(own["rounds"], next(peer["rounds"] for peer in peers if peer["name"].startswith("BullMQ")))
+    theirs = next(system for system in peers if system["name"].startswith(peer))
+    pairs = zip(own["rounds"], theirs["rounds"], strict=True)
+    return [one[figure] / other[figure] for one, other in pairs if figure in other]
 
 
-def _count(field: str) -> Callable[[Any], float]:
-    return lambda report: float(median(one[field] for one in _rust_rounds(report, "millpond", "separate")))
+def _over(name: str, part: str, clients: str, value: float) -> Goal:
+    def read(report: Any) -> float | None:
+        rounds = _round_ratios(report, RATIOS[name][0], CLIENTS[clients])
+        return median(rounds) if rounds else None
+
+    disk = "fast disk" if part.endswith("fast") else "slow syncs"
+    return Goal(f"{disk}: {name}, {clients}", "at least", value, part, read)
+
+
+def _count(figure: str) -> Callable[[Any], float]:
+    return lambda report: float(median(one[figure] for one in report["systems"][0]["rounds"]))
 
 
 def _over_server(peer: str, workload: str) -> Callable[[Any], float | None]:
@@ -65,12 +87,12 @@ def _over_server(peer: str, workload: str) -> Callable[[Any], float | None]:
 
 
 GOALS = [
-    Goal("Rust over apalis", "at least", 2, "rust", _rust_over("apalis", "separate")),
-    Goal("Rust over apalis, one client", "at least", 2, "rust", _rust_over("apalis", "shared")),
-    Goal("Rust over a bare Redis stream", "at least", 1.1, "rust", _rust_over("stream", "separate")),
-    Goal("Node over BullMQ", "at least", 2, "questions", _over_bullmq),
-    Goal("fast disk: Rust over apalis", "at least", 1.6, "rust-fast", _rust_over("apalis", "separate")),
-    Goal("fast disk: Node over BullMQ", "at least", 1.5, "fast", _over_bullmq),
+    *(_over("Rust over apalis", "rust-local", clients, 2) for clients in CLIENTS),
+    *(_over("Rust over a bare Redis stream", "rust-local", clients, 1.1) for clients in CLIENTS),
+    *(_over("Node over BullMQ", "local", clients, 2) for clients in CLIENTS),
+    *(_over("Rust over apalis", "rust-fast", clients, 1.6) for clients in CLIENTS),
+    _over("Node over BullMQ", "fast", "separate", 1.55),
+    _over("Node over BullMQ", "fast", "shared", 2),
     Goal("fast disk: packets per job in Rust", "at most", 2.4, "rust-fast", _count("packets_per_job")),
     Goal("fast disk: syncs per job in Rust", "at most", 0.11, "rust-fast", _count("syncs_per_job")),
     Goal("fast disk: consuming 1 KiB, over NATS", "at least", 1.6, "servers", _over_server("nats", "consume_ack_1k")),

@@ -1,7 +1,7 @@
 """Measures the published figures on one commit, and writes the pages that show them.
 
 Each part's results are saved under target/figures as it ends. Repeat the command to resume a run.
-The goals and their figures go to standard output.
+The ratios and the goals go to standard output.
 """
 
 import argparse
@@ -26,6 +26,8 @@ OPTIMIZED = ["release", "dist"]
 BUSY_PERCENT = 15
 # A part is called again only if this multiple of its last duration is left.
 MARGIN = 1.25
+# With the preparation and the stop of a bench that overruns, a run then stays within 20 minutes.
+MINUTES = 19.5
 
 
 def main() -> int:
@@ -40,7 +42,7 @@ def main() -> int:
         if not is_trial:
             check_source(ROOT, options.binary, pages.WRITTEN)
         # Fail now, and not after the whole run, if the README has no place for the figures.
-        pages.update_readme((ROOT / pages.README).read_text(), "", "")
+        pages.update_readme((ROOT / pages.README).read_text(), "")
         begin(results, options)
         parts = [part for part in PARTS if part.name in (options.only or [part.name]) and part.name not in options.skip]
         programs = tools.prepare(parts, options, results)
@@ -49,7 +51,8 @@ def main() -> int:
         failures = measure_all(parts, programs, results, options)
     if not (measured := read_parts(results)):
         raise MeasurementError(f"{results} has no results")
-    print(goals.report({name: part["report"] for name, part in measured.items()}), flush=True)
+    reports = {name: part["report"] for name, part in measured.items()}
+    print(goals.ratios(reports), goals.report(reports), sep="\n\n", flush=True)
     context = Context(**read(results, "context"))
     for name, text in pages.render(context, measured, (ROOT / pages.README).read_text()).items():
         path = results / name.name if is_trial else ROOT / name
@@ -59,7 +62,8 @@ def main() -> int:
         progress(f"error: {failure}")
     if missing := [part.name for part in PARTS if part.name not in measured]:
         progress(f"the pages say that these parts have no results: {', '.join(missing)}")
-    return int(bool(failures))
+        progress("repeat the command to measure them")
+    return int(bool(failures or (missing and not options.only and not options.skip)))
 
 
 def parse_options() -> argparse.Namespace:
@@ -71,8 +75,10 @@ def parse_options() -> argparse.Namespace:
     text = f"measure this part alone, even if it has results; may be repeated ({', '.join(names)})"
     add("--only", action="append", choices=names, metavar="PART", help=text)
     add("--skip", action="append", default=[], choices=names, metavar="PART", help="leave it out; may be repeated")
-    text = "every part runs once, and then gets more rounds until this time is over (default: 21.5)"
-    add("--minutes", type=float, default=21.5, metavar="N", help=text)
+    text = (
+        f"stop measuring after this time; what one round of every part leaves goes to more rounds (default: {MINUTES})"
+    )
+    add("--minutes", type=float, default=MINUTES, metavar="N", help=text)
     add("--peers-program", type=Path, metavar="FILE", help="use this build of millpond-peers instead of compiling")
     add("--rust-program", type=Path, metavar="FILE", help="use this build of benches/peers/rust instead of compiling")
     text = f"leave this server out of the fast disk's parts; may be repeated ({', '.join(peers)})"
@@ -122,15 +128,16 @@ def measure_all(parts: list[Part], programs: dict[str, Path], results: Path, opt
     kept = {} if options.only else read_parts(results)
     began, failures = time.monotonic(), []
     firsts = [part for part in parts if part.name not in kept]
-    others = [] if options.quick else [part for part in parts for _ in range(part.calls - (part in firsts))]
+    others = [] if options.quick else [part for _ in range(max(part.calls for part in PARTS)) for part in parts]
     for index, part in enumerate([*firsts, *others]):
         calls = kept[part.name]["calls"] if part.name in kept else []
         elapsed_s = time.monotonic() - began
-        limit_s = math.inf if options.quick else 2 * part.seconds + 30
-        if index >= len(firsts):
-            limit_s = min(limit_s, 60 * options.minutes - elapsed_s)
-            if len(calls) >= part.calls or MARGIN * (calls[-1]["seconds"] if calls else part.seconds) > limit_s:
-                continue
+        left_s = math.inf if options.quick else 60 * options.minutes - elapsed_s
+        if index >= len(firsts) and not 0 < len(calls) < part.calls:
+            continue
+        if left_s < (MARGIN * calls[-1]["seconds"] if calls else part.seconds):
+            continue
+        limit_s = math.inf if options.quick else min(left_s, 2 * part.seconds + 30)
         progress(f"\n=== {part.name}, call {len(calls) + 1}, after {elapsed_s / 60:.1f} minutes")
         try:
             call, report = measure(part, programs[part.program], limit_s, options)

@@ -4,6 +4,7 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import asdict, replace
+from itertools import chain
 from pathlib import Path
 from statistics import median
 from string import Template
@@ -11,88 +12,108 @@ from typing import Any
 
 import chart
 import comparisons
+import goals
 from context import Context
-from parts import ROUND_TRIP_US, SERVERS, SYNC_US
+from parts import CLUSTERS, PARTS, ROUND_TRIP_US, SERVERS, SYNC_US
 from processes import MeasurementError
 from tables import Comparison, beside_best_peers, listed, number, peers_ahead, side_by_side, table
 
 PAGE, CHART, README = Path("docs/reference/performance.md"), Path("docs/reference/comparison.svg"), Path("README.md")
 WRITTEN = [PAGE, CHART, README]
-# The README's two places for figures: one item of its limits, and the body of one section.
-README_LIMIT = re.compile(r"^- .*performance\.md#.*\n(?:  .*\n)*", re.MULTILINE)
 README_SECTION = re.compile(r"(?<=^## Performance\n\n).*?(?=\n^## )", re.MULTILINE | re.DOTALL)
+NO_RESULTS = "This run has no results for it."
 
 
 def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[Path, str]:
-    """Returns the text of each of the `WRITTEN` files."""
+    """Returns the text of each of the `WRITTEN` files. They name the parts that `measured` lacks."""
     reports = {name: part["report"] for name, part in measured.items()}
     asked = {
         name: comparisons.questions(title, reports, columns) for name, (title, columns) in comparisons.QUESTIONS.items()
     }
-    rust = comparisons.rust("one job per request in Rust", reports["rust"], reports["rust-serial"])
-    workers, recovery = comparisons.workers(reports["workers"]), comparisons.recovery(reports["workers"])
-    celery = comparisons.celery(reports["celery"])
-    fast_rust = comparisons.rust("tasks in Rust", reports["rust-fast"])
-    fast = [
-        comparisons.questions("tasks in TypeScript", reports, comparisons.FAST),
-        _only(fast_rust, "apalis"),
-        replace(_only(fast_rust, "Redis"), title="the same, against no retries"),
-        comparisons.servers("retries", reports["servers"], comparisons.RETRIES),
-        comparisons.servers("batches", reports["servers"], comparisons.RATES),
-        comparisons.servers("a steady load", reports["servers"], comparisons.LATENCY),
-    ]
-    slow = [*asked.values(), rust, *workers, *recovery, *celery]
-    headlines = [
-        _headline("a send, median ms", asked["send"], 0),
-        _headline("from a send to its handler, p99 ms", asked["send"], 3),
-        _headline("jobs a second in TypeScript, one per request", asked["rate"], 0),
-        _headline("the same in Rust", _only(rust, "apalis"), 0),
-        _headline("the same, against a bare stream without retries", _only(rust, "Redis"), 0),
-        _headline("a cluster's failover, ms", asked["cluster"], 3),
-    ]
+    workers = comparisons.workers(reports["workers"]) if "workers" in reports else []
+    recovery = comparisons.recovery(reports["workers"]) if "workers" in reports else []
+    celery = comparisons.celery(reports["celery"]) if "celery" in reports else []
+    # By the words in which the README says that a peer is ahead.
+    slow = {
+        "a job's latency": [asked["send"]],
+        "single jobs": [asked[name] for name in ("rate", "rust", "local", "rust_local")],
+        "busy slots": [asked["slots"]],
+        "workers": workers,
+        "a killed worker": recovery,
+        "Celery": celery,
+        "imports": [asked["beside_import"]],
+        "clusters": [asked["cluster"]],
+        "a large backlog": [asked["backlog"]],
+        "retries' lateness": [asked["storm"]],
+        "the server's costs": [asked["costs"]],
+    }
+    fast = _fast(reports)
     values = {
         **{name: side_by_side(comparison) for name, comparison in asked.items()},
-        "rust": side_by_side(rust),
-        "workers": side_by_side(*workers),
+        "ratios": goals.ratios(reports),
+        "workers": side_by_side(*workers) if workers else NO_RESULTS,
         "recovery": _beside_one_peer(recovery),
         "celery": _beside_one_peer(celery),
         "fast": beside_best_peers(fast),
-        "headlines": table(["measure", "Millpond", "peer"], headlines),
-        "backlog_jobs": number(reports["backlog"]["backlog"]),
-        "drain_max_s": number(4 * reports["backlog"]["seconds"]),
-        "storm_jobs": number(1000 * reports["questions"]["seconds"]),
-        "downtime_s": number(3 * reports["cluster"]["seconds"]),
-        "send_ms": number(asked["send"].own_value(0).median),
-        **_ahead([*slow, *(replace(one, title=f"fast disk, {one.title}") for one in fast)]),
+        "headlines": _headlines(asked),
+        **_sizes(reports),
+        **_ahead(slow, fast),
         **_context(context, measured),
     }
-
-    def fill(name: str) -> str:
-        return Template((Path(__file__).parent / name).read_text()).substitute(values)
-
+    values["earlier_iggy"] = "" if _has_iggy(reports) else _fill("earlier-iggy.md.in", {})
+    values["without_iggy"] = "" if _has_iggy(reports) else " Iggy, which was ahead in batches, is not counted."
     return {
-        PAGE: fill("performance.md.in"),
-        CHART: chart.draw([asked["rate"], rust, asked["slots"], asked["cluster"]]),
-        README: update_readme(readme, fill("readme-limit.md.in"), fill("readme-section.md.in")),
+        PAGE: _fill("performance.md.in", values),
+        CHART: chart.draw([asked["rate"], asked["rust"], asked["slots"], asked["cluster"]]),
+        README: update_readme(readme, _fill("readme-section.md.in", values)),
     }
 
 
-def update_readme(readme: str, limit: str, section: str) -> str:
-    for name, pattern, text in [
-        ("limit that links to the performance page", README_LIMIT, limit),
-        ("Performance", README_SECTION, section),
-    ]:
-        if not (found := pattern.search(readme)):
-            raise MeasurementError(f"the README has no {name} that matches {pattern.pattern}")
-        readme = readme[: found.start()] + text + readme[found.end() :]
-    return readme
+def update_readme(readme: str, section: str) -> str:
+    if not (found := README_SECTION.search(readme)):
+        raise MeasurementError("the README has no section Performance that another one follows")
+    return readme[: found.start()] + section + readme[found.end() :]
+
+
+def _fill(template: str, values: Mapping[str, str]) -> str:
+    return Template((Path(__file__).parent / template).read_text()).substitute(values)
+
+
+def _fast(reports: Mapping[str, Any]) -> list[Comparison]:
+    topics = [
+        ("retries", "servers", comparisons.RETRIES),
+        ("batches", "servers", comparisons.RATES),
+        ("a steady load", "servers", comparisons.LATENCY),
+        ("a cluster's batches", "cluster-batches", comparisons.RATES),
+    ]
+    return [
+        comparisons.questions("single jobs in Node", reports, comparisons.FAST),
+        comparisons.questions("single jobs in Rust", reports, comparisons.FAST_RUST),
+        *(comparisons.servers(title, reports[part], columns) for title, part, columns in topics if part in reports),
+    ]
+
+
+def _has_iggy(reports: Mapping[str, Any]) -> bool:
+    return "servers" in reports and any(row["server"] == "iggy" for row in reports["servers"]["results"])
+
+
+def _headlines(asked: Mapping[str, Comparison]) -> str:
+    lines = [
+        _headline("a send, median ms", asked["send"], 0),
+        _headline("from a send to its handler, p99 ms", asked["send"], 3),
+        _headline("single jobs a second, TypeScript", _only(asked["rate"], "BullMQ"), 0),
+        _headline("single jobs a second, Rust", _only(asked["rust"], "apalis"), 0),
+        _headline("the same, against a bare stream without retries", _only(asked["rust"], "Redis"), 0),
+        _headline("a cluster's failover, ms", asked["cluster"], 3),
+    ]
+    return table(["measure", "Millpond", "peer"], lines)
 
 
 def _headline(name: str, comparison: Comparison, column: int) -> list[str]:
     """Sets a measure beside that of the best synced peer, without versions."""
     ranked = comparison.ranked(column, syncs=True)
     peers = [(re.sub(r" \d\S*| on Redis.*", "", peer), value) for peer, value in ranked]
-    return [name, number(comparison.own_value(column).median), listed(peers[:1]) or "not measured"]
+    return [name, comparison.own_median(column), listed(peers[:1]) or "not measured"]
 
 
 def _only(comparison: Comparison, prefix: str) -> Comparison:
@@ -101,31 +122,52 @@ def _only(comparison: Comparison, prefix: str) -> Comparison:
 
 def _beside_one_peer(compared: list[Comparison]) -> str:
     """Returns one table for comparisons that share their peer, which is listed once."""
-    return side_by_side(*(replace(one, peers=[]) for one in compared[:-1]), compared[-1])
+    return side_by_side(*(replace(one, peers=[]) for one in compared[:-1]), compared[-1]) if compared else NO_RESULTS
 
 
-def _ahead(compared: list[Comparison]) -> dict[str, str]:
+def _sizes(reports: Mapping[str, Any]) -> dict[str, str]:
+    """The factors are those of the loads in workers/questions.py and apps/questions.js."""
+    sizes = {
+        "backlog_jobs": ("backlog", "backlog", 1),
+        "drain_max_s": ("backlog", "seconds", 3),
+        "storm_jobs": ("storm", "seconds", 1000),
+        "downtime_s": ("cluster", "seconds", 2),
+    }
+    return {
+        name: number(factor * reports[part][field]) if part in reports else "some"
+        for name, (part, field, factor) in sizes.items()
+    }
+
+
+def _ahead(slow: Mapping[str, list[Comparison]], fast: list[Comparison]) -> dict[str, str]:
+    compared = [*chain(*slow.values()), *(replace(one, title=f"fast disk, {one.title}") for one in fast)]
     lines = peers_ahead(compared)
+    lost = [subject for subject, group in slow.items() if any(synced for _, _, synced, _ in peers_ahead(group))]
     return {
         "ahead": table(["measure", "Millpond", "ahead, and synced", "ahead, but not synced"], lines),
-        "measures": str(sum(len(comparison.measures) for comparison in compared)),
+        "measures": str(sum(bool(one.own.figure(column)) for one in compared for column in range(len(one.measures)))),
         "measures_behind": str(len(lines)),
-        "measures_behind_synced": str(sum(bool(synced) for _, _, synced, _ in lines)),
+        "lost": f"\nWith slow syncs, a synced peer leads in some measure of: {', '.join(lost)}." if lost else "",
     }
 
 
 def _context(context: Context, measured: Mapping[str, Any]) -> dict[str, str]:
+    calls = [call for part in measured.values() for call in part["calls"]]
     remarks = []
-    if stolen := math.ceil(max(part["stolen_percent"] for part in measured.values())):
+    if stolen := math.ceil(max(call["stolen_percent"] for call in calls)):
         remarks.append(f"The host withheld up to {stolen}% of the CPU time during a part of the run.")
+    if missing := [f"`{part.name}`" for part in PARTS if part.name not in measured]:
+        remarks.append(f"These parts of the run have no results, so their losses are not listed: {', '.join(missing)}.")
     asked = (part["report"] for part in measured.values() if "systems" in part["report"])
     failing = sorted({name for report in asked for name in comparisons.failed_rounds(report)})
     remarks += [f"{name} failed in some rounds. Its figures come from the others." for name in failing]
-    remarks += comparisons.gaps(measured["servers"]["report"], SERVERS)
+    for name, peers, subject in [("servers", SERVERS, "a single server"), ("cluster-batches", CLUSTERS, "a cluster")]:
+        remarks += comparisons.gaps(measured[name]["report"], peers, subject) if name in measured else []
     return {name: str(value) for name, value in asdict(context).items()} | {
         "machine": "a virtual machine" if context.is_virtual else "a machine",
         "remarks": "".join(f"\n- {remark}" for remark in remarks),
-        "real_sync_ms": number(median(part["sync_ms"] for part in measured.values())),
+        "incomplete": " The run is incomplete." if missing else "",
+        "real_sync_ms": number(median(call["sync_ms"] for call in calls)),
         "sync_ms": number(SYNC_US / 1000),
         "round_trip_ms": number(ROUND_TRIP_US / 1000),
     }

@@ -48,18 +48,30 @@ class Part:
         return arguments
 
     def parse(self, status: int, output: str) -> Any:
-        """Returns the report. A failed workload of millpond-peers does not fail the part, as the pages show it."""
+        """Returns the report. A peer's failed workload does not fail the part, because the pages show it."""
         if status and not (status == 1 and output and self.peers):
             raise MeasurementError(f"the bench exited with {status}")
-        return json.loads(output)
+        report = json.loads(output)
+        for row in report["results"] if self.peers else []:
+            if row["server"] == "millpond" and row["failures"]:
+                raise MeasurementError(f"Millpond failed: {row['failures'][0]}")
+        return _by_system(report["loads"]) if self.program == "rust" else report
 
 
 def merge(earlier: Any, later: Any) -> Any:
     """Returns one report with the rounds of two calls of the questions, or of the bench in Rust."""
-    key = "systems" if "systems" in later else "loads"
-    rows = [new | {"rounds": old["rounds"] + new["rounds"]} for old, new in zip(earlier[key], later[key], strict=True)]
-    # The ratios are those of one call.
-    return {name: value for name, value in later.items() if name != "ratios"} | {key: rows}
+    pairs = zip(earlier["systems"], later["systems"], strict=True)
+    return later | {"systems": [new | {"rounds": old["rounds"] + new["rounds"]} for old, new in pairs]}
+
+
+def _by_system(loads: Any) -> Any:
+    """Gives one round of the bench in Rust the form of the questions' report, and their prefix for a shared client."""
+    figures: dict[str, dict[str, float]] = {load["name"]: {} for load in loads}
+    for load in loads:
+        [measured] = load["rounds"]
+        prefix = "shared_" if load["clients"] == "shared" else ""
+        figures[load["name"]] |= {prefix + name: value for name, value in (measured or {}).items() if value is not None}
+    return {"systems": [{"name": name, "syncs": True, "rounds": [one]} for name, one in figures.items()]}
 
 
 def _ask(name: str, calls: int, seconds: int, options: str, *, scale_s: int = 2, is_far: bool = True) -> Part:
@@ -73,33 +85,35 @@ def _rust(name: str, calls: int, seconds: int, options: str, *conditions: str) -
 
 
 def _drain(name: str, seconds: int, options: str, jobs: int) -> Part:
-    sizes = f"--rounds 2 --jobs {jobs}", "--rounds 1 --jobs 2000"
+    sizes = f"--rounds 1 --jobs {jobs}", "--rounds 1 --jobs 2000"
     return Part(name, "workers", 1, seconds, options, *sizes, (*FAR, *SLOW))
 
 
 CLUSTERS = ("nats", "nats-batch")
 SERVERS = ("redis", "nats", "nats-batch", "beanstalkd", "postgres", "rabbitmq", "iggy")
+REDIS_PEERS = "--only rate shared --peers bullmq stream"
 
-# After one call of each, the earlier parts are the first to get their other calls.
+# `local` means slow syncs without added round trips. The goals' parts come first, and get their further calls first.
 PARTS = [
-    _ask("rate", 3, 36, "--only rate shared"),
-    _rust("rust", 3, 19, "--slots 32", *FAR, *SLOW),
-    _ask("send", 3, 18, "--only send", scale_s=3),
     _rust("rust-local", 3, 19, "--slots 32", *SLOW),
-    _ask("local", 2, 14, "--only rate --peers bullmq stream", is_far=False),
-    _ask("serial", 2, 19, "--only rate --disk serial"),
-    _rust("rust-serial", 2, 10, "--slots 32 --clients separate", *FAR, *SERIAL),
-    _rust("rust-slots", 2, 10, "--slots 1024 --clients separate", *FAR, *SLOW),
-    _rust("rust-fast", 2, 19, "--slots 32"),
-    _ask("fast", 2, 27, "--only rate shared --peers bullmq stream --sync-us 0", is_far=False),
-    _ask("slots", 2, 13, "--only slots"),
-    _ask("import", 2, 16, "--only import"),
-    _ask("storm", 2, 13, "--only storm", scale_s=3),
-    _ask("peak", 2, 41, "--only peak"),
-    _ask("cluster", 2, 90, "--only cluster"),
-    _drain("workers", 80, "--application --strict --no-idle", 4000),
-    _drain("celery", 60, "--celery", 6000),
+    _ask("local", 3, 27, REDIS_PEERS, is_far=False),
+    _rust("rust-fast", 3, 19, "--slots 32"),
+    _ask("fast", 3, 27, f"{REDIS_PEERS} --sync-us 0", is_far=False),
+    _rust("rust", 3, 19, "--slots 32", *FAR, *SLOW),
+    _ask("rate", 3, 36, "--only rate shared"),
+    _ask("send", 3, 18, "--only send", scale_s=3),
+    _ask("serial", 3, 19, "--only rate --disk serial"),
+    _rust("rust-serial", 3, 10, "--slots 32 --clients separate", *FAR, *SERIAL),
+    _rust("rust-slots", 3, 19, "--slots 1024", *FAR, *SLOW),
+    _rust("rust-fast-slots", 3, 19, "--slots 1024"),
+    _ask("slots", 3, 13, "--only slots"),
+    _ask("import", 3, 16, "--only import"),
+    _ask("storm", 3, 13, "--only storm", scale_s=3),
+    _ask("peak", 3, 41, "--only peak"),
+    _ask("cluster", 3, 90, "--only cluster"),
+    _drain("workers", 65, "--application --strict --no-idle", 4000),
+    _drain("celery", 35, "--celery", 6000),
     _ask("backlog", 1, 130, "--only backlog"),
     Part("cluster-batches", "peers", 1, 70, "--quick --clusters --rounds 1 --failovers 0", "", "", peers=CLUSTERS),
-    Part("servers", "peers", 1, 250, "--quick --rounds 1", "", "", peers=SERVERS),
+    Part("servers", "peers", 1, 230, "--quick --rounds 1", "", "", peers=SERVERS),
 ]

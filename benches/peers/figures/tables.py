@@ -33,13 +33,21 @@ class Measure:
     better: Literal["higher", "lower"]
 
 
+# A cell without a figure has the reason instead.
+Cell = Spread | Literal["failed", "not measured"]
+
+
 @dataclass(frozen=True)
 class Row:
     name: str
     # Whether the server syncs before it acknowledges.
     syncs: bool
-    # One for each measure. `None` stands for a workload that failed in every round.
-    values: Sequence[Spread | None]
+    # One for each measure.
+    values: Sequence[Cell]
+
+    def figure(self, column: int) -> Spread | None:
+        value = self.values[column]
+        return value if isinstance(value, Spread) else None
 
 
 @dataclass(frozen=True)
@@ -49,19 +57,20 @@ class Comparison:
     own: Row
     peers: Sequence[Row]
 
-    def own_value(self, column: int) -> Spread:
-        value = self.own.values[column]
-        assert value, "a part is kept only if Millpond never failed in it"
-        return value
+    def own_median(self, column: int) -> str:
+        figure = self.own.figure(column)
+        return number(figure.median) if figure else str(self.own.values[column])
 
     def ranked(self, column: int, *, syncs: bool) -> list[tuple[str, float]]:
         """Returns the names and medians of the peers that sync, or of those that do not, with the best first."""
-        found = [(row.name, value.median) for row in self.peers if row.syncs == syncs and (value := row.values[column])]
+        found = [(row.name, value.median) for row in self.peers if row.syncs == syncs and (value := row.figure(column))]
         return sorted(found, key=lambda peer: peer[1], reverse=self.measures[column].better == "higher")
 
     def ahead(self, column: int, *, syncs: bool) -> list[tuple[str, float]]:
         """Returns those of `ranked` whose median is better than Millpond's, as both are printed."""
-        own, sign = rounded(self.own_value(column).median), 1 if self.measures[column].better == "higher" else -1
+        if not (figure := self.own.figure(column)):
+            return []
+        own, sign = rounded(figure.median), 1 if self.measures[column].better == "higher" else -1
         return [peer for peer in self.ranked(column, syncs=syncs) if sign * (rounded(peer[1]) - own) > 0]
 
 
@@ -79,18 +88,18 @@ def side_by_side(*comparisons: Comparison) -> str:
     for comparison in comparisons:
         for row in (comparison.own, *comparison.peers):
             name = f"**{row.name}**" if row is comparison.own else row.name
-            lines.append([name, "yes" if row.syncs else "no", *(str(value or "failed") for value in row.values)])
+            lines.append([name, "yes" if row.syncs else "no", *map(str, row.values)])
     return table(["system", "synced", *(measure.heading for measure in comparisons[0].measures)], lines)
 
 
 def beside_best_peers(comparisons: Iterable[Comparison]) -> str:
-    """Returns one table for comparisons with different measures. It names only the best peer of each kind."""
+    """Returns one table for comparisons with different measures. It names only the best peers."""
     lines = []
     for comparison in comparisons:
         for column, measure in enumerate(comparison.measures):
-            best = [listed(comparison.ranked(column, syncs=syncs)[:1]) for syncs in (True, False)]
-            lines.append([f"{comparison.title}: {measure.heading}", str(comparison.own_value(column)), *best])
-    return table(["measure", "Millpond", "the best synced peer", "the best that is not synced"], lines)
+            best = [listed(comparison.ranked(column, syncs=syncs)[:count]) for syncs, count in [(True, 2), (False, 1)]]
+            lines.append([f"{comparison.title}: {measure.heading}", str(comparison.own.values[column]), *best])
+    return table(["measure", "Millpond", "the two best synced peers", "the best that is not synced"], lines)
 
 
 def peers_ahead(comparisons: Iterable[Comparison]) -> list[list[str]]:
@@ -100,8 +109,7 @@ def peers_ahead(comparisons: Iterable[Comparison]) -> list[list[str]]:
         for column, measure in enumerate(comparison.measures):
             peers = [listed(comparison.ahead(column, syncs=syncs)) for syncs in (True, False)]
             if any(peers):
-                own = number(comparison.own_value(column).median)
-                lines.append([f"{comparison.title}: {measure.heading}", own, *peers])
+                lines.append([f"{comparison.title}: {measure.heading}", comparison.own_median(column), *peers])
     return lines
 
 

@@ -1,5 +1,6 @@
 """Tests the pages and the guards of a run. The reports are invented, and have only the fields that are read."""
 
+import argparse
 import json
 import re
 import shutil
@@ -13,13 +14,18 @@ import pytest
 
 import comparisons
 import goals
+import main
 import pages
 from context import ROOT, Context, check_source
-from parts import PARTS
+from parts import PARTS, Part
 from processes import MeasurementError
 from tables import number
 
 CONTEXT = Context("0123abcd", "dist", "", 2, "Test CPU", True, 4, "6.1", "ext4", "2030-01-02")
+
+
+def part_named(name: str) -> Part:
+    return next(part for part in PARTS if part.name == name)
 
 
 def spread(median: float) -> dict[str, float]:
@@ -58,52 +64,57 @@ def asked(part: str, peers: Mapping[tuple[str, bool], float]) -> dict[str, Any]:
     return {"backlog": 1_000_000, "seconds": 3, "systems": systems}
 
 
-def rust(scale: float) -> dict[str, Any]:
-    counts = {"packets_per_job": 2.5, "syncs_per_job": 0.1}
+def rust_output(scale: float) -> dict[str, Any]:
     systems = [
-        ("millpond", "Millpond, Rust", 500),
-        ("apalis", "apalis 1.0-rc.1 on Redis 8.0", 400),
-        ("stream", "Redis 8.0 streams", 100),
+        ("Millpond, Rust", 500, 0.1),
+        ("apalis 1.0-rc.1 on Redis 8.0", 400, None),
+        ("Redis 8.0 streams", 100, None),
     ]
-    loads = [
-        {
-            "clients": clients,
-            "system": system,
-            "name": name,
-            "rounds": [{"jobs_per_s": scale * share * rate, "cpu_us_per_job": 1e5 / rate, **counts}],
-        }
-        for clients, share in [("separate", 1), ("shared", 2)]
-        for system, name, rate in systems
-    ]
+    loads = []
+    for clients, share in [("separate", 1), ("shared", 2)]:
+        for name, rate, syncs in systems:
+            costs = {"cpu_us_per_job": 1e5 / rate, "packets_per_job": 2.5, "syncs_per_job": syncs}
+            loads.append({"clients": clients, "name": name, "rounds": [{"jobs_per_s": scale * share * rate, **costs}]})
     return {"loads": loads}
 
 
-def measured(redis_per_s: float = 500) -> dict[str, Any]:
-    """Millpond leads everywhere, except that an unsynced Redis may have a higher rate than its 1,000 a second."""
+def rust(scale: float) -> Any:
+    return part_named("rust").parse(0, json.dumps(rust_output(scale)))
+
+
+def measured(redis_per_s: float = 500, factor: float = 2) -> dict[str, Any]:
+    """Millpond leads, unless an unsynced Redis beats its 1,000 a second, or the peers' `factor` is below 1."""
     own = {"system": "Millpond, Python", "jobs_per_s": [3, 9, 4], "memory_mib": [60]}
-    celery = {"system": "Celery", "jobs_per_s": [2], "memory_mib": [400]}
+    celery = {"system": "Celery", "jobs_per_s": [4 / factor], "memory_mib": [400]}
     celery_workers = [{**own, "system": "Celery's worker", "jobs_per_s": [3]}, {**own, "system": "Millpond's worker"}]
-    waits = [("Millpond, Python", 1), ("Millpond, TypeScript", 1), ("BullMQ", 2)]
+    waits = [("Millpond, Python", 1), ("Millpond, TypeScript", 1), ("BullMQ", factor)]
     rates = {("millpond", "strict"): 1000.0, ("redis", "strict"): 100.0, ("redis", "default"): redis_per_s}
-    bullmq, nats = ("BullMQ 6.0 on Redis 8.0", True), "NATS 2.0 JetStream"
+    bullmq, stream, nats = ("BullMQ 6.0 on Redis 8.0", True), ("Redis 8.0 streams", True), "NATS 2.0 JetStream"
+    with_retries = ["send", "peak", "slots", "import", "storm", "backlog"]
     reports = {
-        "questions": asked("questions", {bullmq: 2, (nats, True): 4}),
-        "serial": asked("serial", {bullmq: 5, (nats, True): 10}),
-        "backlog": asked("backlog", {bullmq: 2, (nats, True): 4}),
-        "cluster": asked("cluster", {(nats, True): 4, (nats, False): 2}),
-        "fast": asked("fast", {bullmq: 1.25}),
+        **{name: asked(name, {bullmq: factor, (nats, True): 4}) for name in with_retries},
+        "rate": asked("rate", {bullmq: factor, (nats, True): 4, stream: 1}),
+        "serial": asked("serial", {bullmq: 5, (nats, True): 10, stream: 2}),
+        "local": asked("local", {bullmq: 4, stream: 1}),
+        "fast": asked("fast", {bullmq: 1.6, stream: 1}),
+        "cluster": asked("cluster", {(nats, True): 2 * factor, (nats, False): 2}),
         "rust": rust(1),
         "rust-serial": rust(0.5),
+        "rust-slots": rust(3),
+        "rust-local": rust(2),
         "rust-fast": rust(10),
+        "rust-fast-slots": rust(20),
         "workers": {
             "comparisons": [{"millpond": own, "peer": celery}],
             "recovery": [{"system": name, "median_wait_ms": ms, "longest_wait_ms": ms} for name, ms in waits],
         },
         "celery": {"comparisons": [{"millpond": worker, "peer": celery} for worker in celery_workers]},
         "servers": servers({**rates, ("postgres", "strict"): 200, ("beanstalkd", "strict"): 300}),
+        "cluster-batches": servers({("millpond", "strict"): 10, ("nats", "default"): 5}),
     }
     assert reports.keys() == {part.name for part in PARTS}
-    return {name: {"stolen_percent": 0, "sync_ms": 0.07, "report": report} for name, report in reports.items()}
+    calls = [{"stolen_percent": 0, "sync_ms": 0.07}]
+    return {name: {"calls": calls, "report": report} for name, report in reports.items()}
 
 
 def render(results: dict[str, Any]) -> dict[Path, str]:
@@ -121,15 +132,28 @@ def git(root: Path, *arguments: str) -> str:
     return subprocess.check_output(["git", "-C", root, *identity, *arguments], text=True)
 
 
-def test_a_table_joins_the_two_kinds_of_disk() -> None:
-    assert rows(render(measured())[pages.PAGE], "One job per request") == [
-        "| **Millpond** | yes | 100 | 100 | 100 |",
-        "| BullMQ 6.0 on Redis 8.0 | yes | 50 | 20 | 50 |",
-        "| NATS 2.0 JetStream | yes | 25 | 10 | 25 |",
-        "| **Millpond, Rust** | yes | 500 | 1,000 | 250 | 200 |",
-        "| apalis 1.0-rc.1 on Redis 8.0 | yes | 400 | 800 | 200 | 250 |",
-        "| Redis 8.0 streams | yes | 100 | 200 | 50 | 1,000 |",
+def test_a_table_joins_several_parts() -> None:
+    assert rows(render(measured())[pages.PAGE], "One job per request")[:7] == [
+        "| **Millpond** | yes | 100 | 100 | 100 | 100 |",
+        "| BullMQ 6.0 on Redis 8.0 | yes | 50 | 50 | 20 | 50 |",
+        "| NATS 2.0 JetStream | yes | 25 | 25 | 10 | 25 |",
+        "| Redis 8.0 streams | yes | 100 | 100 | 50 | not measured |",
+        "| **Millpond, Rust** | yes | 500 | 1,000 | 1,500 | 3,000 | 250 | 200 |",
+        "| apalis 1.0-rc.1 on Redis 8.0 | yes | 400 | 800 | 1,200 | 2,400 | 200 | 250 |",
+        "| Redis 8.0 streams | yes | 100 | 200 | 300 | 600 | 50 | 1,000 |",
     ]
+
+
+def test_a_ratio_is_the_median_of_the_rounds_in_which_the_peer_ran() -> None:
+    results = measured()
+    own, bullmq, _ = results["local"]["report"]["systems"]
+    own["rounds"] = [{"jobs_per_s": rate, "shared_jobs_per_s": rate} for rate in (10, 30, 80, 1000)]
+    bullmq["rounds"] = [{"jobs_per_s": 10}, {"jobs_per_s": 20}, {"jobs_per_s": 20}, {}]
+    results["local"]["report"]["systems"][2]["rounds"] *= 2
+    found = rows(render(results)[pages.PAGE], "One job per request")
+    assert "| Node over BullMQ | separate | 2.00 (2.00-2.00) | 1.50 (1.00-4.00) | 1.60 (1.60-1.60) |" in found
+    assert "| Node over BullMQ | shared | 2.00 (2.00-2.00) | not measured | 1.60 (1.60-1.60) |" in found
+    assert "| Rust over a bare Redis stream | shared | 5.00 | 5.00 | 5.00 |" in found
 
 
 def test_a_cluster_that_does_not_sync_has_its_own_row() -> None:
@@ -143,13 +167,14 @@ def test_the_fast_disk_has_one_table_with_the_best_peers_that_support_each_load(
     page = render(measured())[pages.PAGE]
     assert page.partition("\n## On a fast disk\n")[2].partition("\n## ")[0].count("\n|---") == 1
     fast = rows(page, "On a fast disk")
-    assert "| retries: jobs a second | 1,000 (500-2,000) | 300 (beanstalkd 1.2.3) |  |" in fast
-    assert "| the same, against no retries: jobs a second | 5,000 | 1,000 (Redis 8.0 streams) |  |" in fast
-    assert any(row.endswith("| 300 (beanstalkd 1.2.3) | 500 (Redis 1.2.3 streams) |") for row in fast)
+    assert "| retries: jobs a second | 1,000 (500-2,000) | 300 (beanstalkd 1.2.3), 200 (PostgreSQL 1.2.3) |  |" in fast
+    peers = "4,000 (apalis 1.0-rc.1 on Redis 8.0), 1,000 (Redis 8.0 streams)"
+    assert f"| single jobs in Rust: jobs a second | 5,000 | {peers} |  |" in fast
+    assert any(row.endswith("200 (PostgreSQL 1.2.3) | 500 (Redis 1.2.3 streams) |") for row in fast)
 
 
 def test_every_worker_is_compared_with_a_synced_redis() -> None:
-    assert "--strict" in next(part for part in PARTS if part.name == "workers").options
+    assert "--strict" in part_named("workers").options
     found = [row for row in rows(render(measured())[pages.PAGE], "Workers") if "Celery" in row or "Python" in row]
     assert found[:2] == ["| **Millpond, Python** | yes | 4 (3-9) | 60 |", "| Celery | yes | 2 | 400 |"]
     assert found[-2:] == ["| **Celery's worker** | yes | 3 | 60 |", "| Celery | yes | 2 | 400 |"]
@@ -160,8 +185,8 @@ def test_the_readme_has_the_best_synced_peers_and_both_pages_admit_the_simulatio
     assert rows(written[pages.README], "Performance") == [
         "| a send, median ms | 100 | 200 (BullMQ) |",
         "| from a send to its handler, p99 ms | 100 | 200 (BullMQ) |",
-        "| jobs a second in TypeScript, one per request | 100 | 50 (BullMQ) |",
-        "| the same in Rust | 500 | 400 (apalis) |",
+        "| single jobs a second, TypeScript | 100 | 50 (BullMQ) |",
+        "| single jobs a second, Rust | 500 | 400 (apalis) |",
         "| the same, against a bare stream without retries | 500 | 100 (Redis streams) |",
         "| a cluster's failover, ms | 100 | 400 (NATS JetStream) |",
     ]
@@ -170,19 +195,45 @@ def test_the_readme_has_the_best_synced_peers_and_both_pages_admit_the_simulatio
     assert "simulated" in written[pages.PAGE].partition("\n## ")[0]
 
 
-def test_the_run_fits_its_time() -> None:
-    assert sum(part.minutes for part in PARTS) <= 25
+def test_a_run_outlasts_a_failed_part_keeps_its_time_and_resumes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    results, failing, now_s = measured(), {"send"}, 0
+
+    def measure(part: Part, *_: object) -> tuple[dict[str, Any], Any]:
+        nonlocal now_s
+        now_s += part.seconds
+        if part.name in failing:
+            raise MeasurementError("it is broken")
+        return {"seconds": part.seconds}, results[part.name]["report"]
+
+    def run(minutes: float) -> list[str]:
+        options = argparse.Namespace(only=None, quick=False, minutes=minutes)
+        return main.measure_all(PARTS, {part.program: Path() for part in PARTS}, tmp_path, options)
+
+    monkeypatch.setattr(main, "measure", measure)
+    monkeypatch.setattr("time.monotonic", lambda: now_s)
+    assert run(main.MINUTES) == ["send failed: it is broken"]
+    assert now_s <= 60 * main.MINUTES < 20 * 60
+    kept = main.read_parts(tmp_path)
+    assert kept.keys() == results.keys() - failing
+    assert len(kept["rust-local"]["report"]["systems"][0]["rounds"]) >= 2
+    failing.clear()
+    assert run((part_named("send").seconds + 1) / 60) == []
+    assert main.read_parts(tmp_path) == kept | {"send": main.read(tmp_path, "send")}
+    assert run(60) == []
+    assert all(len(main.read(tmp_path, part.name)["calls"]) == part.calls for part in PARTS)
 
 
 def test_each_goal_is_reported_with_its_figure() -> None:
     reports = {name: part["report"] for name, part in measured().items()}
     assert [row.split(" | ", 1)[1] for row in goals.report(reports).splitlines()[2:]] == [
-        "1.25 | at least 2 | missed |",
-        "1.25 | at least 2 | missed |",
-        "5 | at least 1.1 | met |",
-        "2 | at least 2 | met |",
-        "1.25 | at least 1.6 | missed |",
-        "1.25 | at least 1.5 | missed |",
+        *2 * ["1.25 | at least 2 | missed |"],
+        *2 * ["5 | at least 1.1 | met |"],
+        *2 * ["4 | at least 2 | met |"],
+        *2 * ["1.25 | at least 1.6 | missed |"],
+        "1.6 | at least 1.55 | met |",
+        "1.6 | at least 2 | missed |",
         "2.5 | at most 2.4 | missed |",
         "0.1 | at most 0.11 | met |",
         " | at least 1.6 | not measured |",
@@ -192,7 +243,7 @@ def test_each_goal_is_reported_with_its_figure() -> None:
 
 
 def test_iggy_is_measured_only_with_its_server() -> None:
-    part = next(part for part in PARTS if part.name == "servers")
+    part = part_named("servers")
     assert "iggy" not in " ".join(part.arguments(Path("millpond"), Path("data"), [], None, is_quick=False))
     arguments = part.arguments(Path("millpond"), Path("data"), ["redis"], Path("/server"), is_quick=False)
     assert arguments[-3:] == ["millpond,nats,nats-batch,beanstalkd,postgres,rabbitmq,iggy", "--iggy-server", "/server"]
@@ -205,29 +256,69 @@ def test_a_peer_is_listed_as_ahead_only_where_it_is() -> None:
     assert "| fast disk, batches: 1 KiB published a second | 1,000 |  | 2,000 (Redis 1.2.3 streams) |" in ahead
     assert "| fast disk, a steady load: median latency, ms | 1,000 |  | 500 (Redis 1.2.3 streams) |" in ahead
     assert len(ahead) == 6
-    assert "in 6,\nand a synced one in 0." in written[pages.README]
+    assert "ahead) in 6 of [all" in written[pages.README]
+    assert "a synced peer leads" not in written[pages.README]
+
+
+def test_the_readme_names_every_loss_and_stays_short() -> None:
+    results = measured(redis_per_s=2000, factor=0.1)
+    del results["serial"]
+    readme = render(results)[pages.README]
+    [lost] = re.findall(r"a synced peer leads in some measure of: (.*)", readme)
+    assert len(lost.split(", ")) == 11
+    assert len(readme.split()) <= 1300
+
+
+def test_the_readme_agrees_with_the_costs_of_features() -> None:
+    written = render(measured())
+    costs = [r"in batches, takes (\S+) µs", r"A retry takes (\S+) µs", r"(\S+) µs with key order"]
+    plain, retry, order = (float(re.findall(cost, written[pages.PAGE])[0]) for cost in costs)
+    assert f"A retry takes about [{retry / plain:.0f} times the CPU time]" in written[pages.README]
+    assert f"key order about {order / plain:.0f} times" in written[pages.README]
+
+
+def test_the_lead_of_iggy_is_reported_unless_it_was_measured_again() -> None:
+    results = measured()
+    assert "Iggy, which was ahead" in render(results)[pages.README]
+    assert "Iggy 0.8.0 is ahead" in render(results)[pages.PAGE]
+    results["servers"]["report"] = servers({("millpond", "strict"): 1, ("iggy", "strict"): 2})
+    written = render(results)
+    assert "Iggy 0.8.0" not in written[pages.PAGE]
+    assert "| fast disk, batches: 1 KiB consumed a second | 1 | 2 (Iggy 1.2.3) |  |" in written[pages.PAGE]
+
+
+@pytest.mark.parametrize("name", [part.name for part in PARTS])
+def test_the_pages_say_that_a_part_has_no_results(name: str) -> None:
+    results = measured()
+    written = render({other: part for other, part in results.items() if other != name})
+    assert f"not listed: `{name}`." in written[pages.PAGE]
+    assert "The run is incomplete." in written[pages.README]
+    assert "incomplete" not in render(results)[pages.README]
 
 
 def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
     results = measured()
     row = next(row for row in results["servers"]["report"]["results"] if row["server"] == "postgres")
     row.update(failures=["it is full"] * 3, summary={"per_second": None})
-    for one in results["questions"]["report"]["systems"][2]["rounds"]:
+    for one in results["peak"]["report"]["systems"][2]["rounds"]:
         del one["peak_per_s"]
+    assert "Redis 8.0 streams failed" not in render(results)[pages.PAGE]
+    output = rust_output(1)
+    output["loads"][2]["rounds"] = [None]
+    results["rust"]["report"] = part_named("rust").parse(0, json.dumps(output))
     page = render(results)[pages.PAGE]
-    assert "NATS JetStream was not measured on the fast disk." in page
+    assert "NATS JetStream was not measured as a single server on the fast disk." in page
+    assert "Redis 8.0 streams failed in some rounds." in page
     assert "PostgreSQL failed in 3 of its measurements" in page
     assert "NATS 2.0 JetStream failed in some rounds." in page
-    assert "| NATS 2.0 JetStream | yes | 25 | 10 | failed |" in rows(page, "One job per request")
+    assert "| NATS 2.0 JetStream | yes | 25 | 25 | 10 | failed |" in rows(page, "One job per request")
 
 
 def test_only_the_figures_of_the_readme_change() -> None:
     before, after = (ROOT / pages.README).read_text(), render(measured())[pages.README]
     assert "commit 0123abcd" in after
-    assert "[100 ms](docs/reference/performance.md#the-time-of-one-job)" in after
     assert pages.render(CONTEXT, measured(), after)[pages.README] == after
-    blank = "- [](performance.md#any)\n", "\n"
-    assert pages.update_readme(after, *blank) == pages.update_readme(before, *blank)
+    assert pages.update_readme(after, "") == pages.update_readme(before, "")
     assert re.findall(r"^## .*", after, re.MULTILINE) == re.findall(r"^## .*", before, re.MULTILINE)
 
 
@@ -273,21 +364,21 @@ def test_a_run_needs_a_clean_tree_and_a_binary_of_its_commit(tmp_path: Path) -> 
 
 
 def test_a_part_fails_with_millpond_but_not_with_a_peer() -> None:
-    part, report = next(part for part in PARTS if part.name == "servers"), measured()["servers"]["report"]
+    part, report = part_named("servers"), measured()["servers"]["report"]
     report["results"][-1]["failures"] = ["it is full"]
     assert part.parse(1, json.dumps(report)) == report
     for status, output in [(1, ""), (2, json.dumps(report))]:
         with pytest.raises(MeasurementError, match=f"exited with {status}"):
             part.parse(status, output)
     with pytest.raises(MeasurementError, match="exited with 1"):
-        PARTS[0].parse(1, "{}")
+        part_named("rate").parse(1, "{}")
     report["results"][0]["failures"] = ["a message is missing"]
     with pytest.raises(MeasurementError, match="a message is missing"):
         part.parse(1, json.dumps(report))
 
 
 def test_the_option_that_selects_a_program_comes_first() -> None:
-    part = next(part for part in PARTS if part.name == "cluster")
+    part = part_named("cluster")
     assert part.arguments(Path("millpond"), Path("data"), [], None, is_quick=False)[0] == "--questions"
 
 

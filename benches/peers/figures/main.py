@@ -137,7 +137,7 @@ def measure_all(parts: list[Part], programs: dict[str, Path], results: Path, opt
             continue
         if left_s < (MARGIN * calls[-1]["seconds"] if calls else part.seconds):
             continue
-        limit_s = math.inf if options.quick else min(left_s, 2 * part.seconds + 30)
+        limit_s = math.inf if options.quick else min(left_s, 3 * part.seconds + 30)
         progress(f"\n=== {part.name}, call {len(calls) + 1}, after {elapsed_s / 60:.1f} minutes")
         try:
             call, report = measure(part, programs[part.program], limit_s, options)

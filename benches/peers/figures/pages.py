@@ -16,10 +16,11 @@ import goals
 from context import Context
 from parts import CLUSTERS, PARTS, ROUND_TRIP_US, SERVERS, SYNC_US
 from processes import MeasurementError
-from tables import Comparison, beside_best_peers, listed, number, peers_ahead, side_by_side, table
+from tables import Comparison, beside_best_peers, listed, number, peers_ahead, short_name, side_by_side, table
 
 PAGE, CHART, README = Path("docs/reference/performance.md"), Path("docs/reference/comparison.svg"), Path("README.md")
-WRITTEN = [PAGE, CHART, README]
+DETAILS = Path("benches/peers/RESULTS.md")
+WRITTEN = [PAGE, CHART, DETAILS, README]
 README_SECTION = re.compile(r"(?<=^## Performance\n\n).*?(?=\n^## )", re.MULTILINE | re.DOTALL)
 NO_RESULTS = "This run has no results for it."
 
@@ -57,6 +58,7 @@ def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[P
         "fast": beside_best_peers(fast),
         "headlines": _headlines(asked),
         **_sizes(reports),
+        "versions": _versions([*chain(*slow.values()), *fast]),
         **_ahead(slow, fast),
         **_context(context, measured),
     }
@@ -65,6 +67,7 @@ def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[P
     return {
         PAGE: _fill("performance.md.in", values),
         CHART: chart.draw([asked["rate"], asked["rust"], asked["slots"], asked["cluster"]]),
+        DETAILS: _fill("results.md.in", values),
         README: update_readme(readme, _fill("readme-section.md.in", values)),
     }
 
@@ -110,10 +113,9 @@ def _headlines(asked: Mapping[str, Comparison]) -> str:
 
 
 def _headline(name: str, comparison: Comparison, column: int) -> list[str]:
-    """Sets a measure beside that of the best synced peer, without versions."""
-    ranked = comparison.ranked(column, syncs=True)
-    peers = [(re.sub(r" \d\S*| on Redis.*", "", peer), value) for peer, value in ranked]
-    return [name, comparison.own_median(column), listed(peers[:1]) or "not measured"]
+    """Sets a measure beside that of the best synced peer."""
+    best = comparison.ranked(column, syncs=True)[:1]
+    return [name, comparison.own_median(column), listed(best) or "not measured"]
 
 
 def _only(comparison: Comparison, prefix: str) -> Comparison:
@@ -139,11 +141,30 @@ def _sizes(reports: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
+def _versions(compared: list[Comparison]) -> str:
+    names = " ".join(peer.name for comparison in compared for peer in comparison.peers)
+    return ", ".join(dict.fromkeys(re.findall(r"\w+ \d\S*", names)))
+
+
+def _leaders(compared: list[Comparison]) -> str:
+    """Returns the names of the peers that lead in some measure. One that also leads with syncs is named once."""
+    leaders: dict[str, str] = {}
+    for syncs in (True, False):
+        for one in compared:
+            for column in range(len(one.measures)):
+                for name, _ in one.ahead(column, syncs=syncs):
+                    leaders.setdefault(name, short_name(name) + ("" if syncs else " (not synced)"))
+    return ", ".join(leaders.values())
+
+
 def _ahead(slow: Mapping[str, list[Comparison]], fast: list[Comparison]) -> dict[str, str]:
     compared = [*chain(*slow.values()), *(replace(one, title=f"fast disk, {one.title}") for one in fast)]
     lines = peers_ahead(compared)
     lost = [subject for subject, group in slow.items() if any(synced for _, _, synced, _ in peers_ahead(group))]
+    subjects = {**slow, **{f"fast disk, {one.title}": [one] for one in fast}}
+    leaders = [[subject, names] for subject, group in subjects.items() if (names := _leaders(group))]
     return {
+        "leaders": table(["subject", "ahead in some measure"], leaders),
         "ahead": table(["measure", "Millpond", "ahead, and synced", "ahead, but not synced"], lines),
         "measures": str(sum(bool(one.own.figure(column)) for one in compared for column in range(len(one.measures)))),
         "measures_behind": str(len(lines)),

@@ -1,5 +1,6 @@
 """Figures, comparisons of Millpond with its peers, and their Markdown."""
 
+import re
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -84,12 +85,13 @@ def lower(heading: str) -> Measure:
 
 def side_by_side(*comparisons: Comparison) -> str:
     """Returns one table for comparisons that have the same measures."""
+    rows = [row for comparison in comparisons for row in (comparison.own, *comparison.peers)]
     lines = []
-    for comparison in comparisons:
-        for row in (comparison.own, *comparison.peers):
-            name = f"**{row.name}**" if row is comparison.own else row.name
-            lines.append([name, "yes" if row.syncs else "no", *map(str, row.values)])
-    return table(["system", "synced", *(measure.heading for measure in comparisons[0].measures)], lines)
+    for row in rows:
+        name = short_name(row.name) + ("" if row.syncs else ", not synced")
+        is_own = any(row is comparison.own for comparison in comparisons)
+        lines.append([f"**{name}**" if is_own else name, *map(str, row.values)])
+    return table(["system", *(measure.heading for measure in comparisons[0].measures)], lines)
 
 
 def beside_best_peers(comparisons: Iterable[Comparison]) -> str:
@@ -114,7 +116,12 @@ def peers_ahead(comparisons: Iterable[Comparison]) -> list[list[str]]:
 
 
 def listed(peers: Iterable[tuple[str, float]]) -> str:
-    return ", ".join(f"{number(value)} ({name})" for name, value in peers)
+    return ", ".join(f"{number(value)} ({short_name(name)})" for name, value in peers)
+
+
+def short_name(name: str) -> str:
+    """Leaves out the versions, which the page lists once, and the Redis of the libraries that have no other store."""
+    return re.sub(r"^(BullMQ|apalis) .*| \d\S*", r"\1", name)
 
 
 def table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> str:

@@ -134,13 +134,13 @@ def git(root: Path, *arguments: str) -> str:
 
 def test_a_table_joins_several_parts() -> None:
     assert rows(render(measured())[pages.PAGE], "One job per request")[:7] == [
-        "| **Millpond** | yes | 100 | 100 | 100 | 100 |",
-        "| BullMQ 6.0 on Redis 8.0 | yes | 50 | 50 | 20 | 50 |",
-        "| NATS 2.0 JetStream | yes | 25 | 25 | 10 | 25 |",
-        "| Redis 8.0 streams | yes | 100 | 100 | 50 | not measured |",
-        "| **Millpond, Rust** | yes | 500 | 1,000 | 1,500 | 3,000 | 250 | 200 |",
-        "| apalis 1.0-rc.1 on Redis 8.0 | yes | 400 | 800 | 1,200 | 2,400 | 200 | 250 |",
-        "| Redis 8.0 streams | yes | 100 | 200 | 300 | 600 | 50 | 1,000 |",
+        "| **Millpond** | 100 | 100 | 100 | 100 |",
+        "| BullMQ | 50 | 50 | 20 | 50 |",
+        "| NATS JetStream | 25 | 25 | 10 | 25 |",
+        "| Redis streams | 100 | 100 | 50 | not measured |",
+        "| **Millpond, Rust** | 500 | 1,000 | 1,500 | 3,000 | 250 | 200 |",
+        "| apalis | 400 | 800 | 1,200 | 2,400 | 200 | 250 |",
+        "| Redis streams | 100 | 200 | 300 | 600 | 50 | 1,000 |",
     ]
 
 
@@ -158,8 +158,8 @@ def test_a_ratio_is_the_median_of_the_rounds_in_which_the_peer_ran() -> None:
 
 def test_a_cluster_that_does_not_sync_has_its_own_row() -> None:
     assert rows(render(measured())[pages.PAGE], "Clusters")[1:] == [
-        "| NATS 2.0 JetStream | yes | 25 | 400 | 400 | 400 | 400 |",
-        "| NATS 2.0 JetStream | no | 50 | 200 | 200 | 200 | 200 |",
+        "| NATS JetStream | 25 | 400 | 400 | 400 | 400 |",
+        "| NATS JetStream, not synced | 50 | 200 | 200 | 200 | 200 |",
     ]
 
 
@@ -167,17 +167,26 @@ def test_the_fast_disk_has_one_table_with_the_best_peers_that_support_each_load(
     page = render(measured())[pages.PAGE]
     assert page.partition("\n## On a fast disk\n")[2].partition("\n## ")[0].count("\n|---") == 1
     fast = rows(page, "On a fast disk")
-    assert "| retries: jobs a second | 1,000 (500-2,000) | 300 (beanstalkd 1.2.3), 200 (PostgreSQL 1.2.3) |  |" in fast
-    peers = "4,000 (apalis 1.0-rc.1 on Redis 8.0), 1,000 (Redis 8.0 streams)"
+    assert "| retries: jobs a second | 1,000 (500-2,000) | 300 (beanstalkd), 200 (PostgreSQL) |  |" in fast
+    peers = "4,000 (apalis), 1,000 (Redis streams)"
     assert f"| single jobs in Rust: jobs a second | 5,000 | {peers} |  |" in fast
-    assert any(row.endswith("200 (PostgreSQL 1.2.3) | 500 (Redis 1.2.3 streams) |") for row in fast)
+    assert any(row.endswith("200 (PostgreSQL) | 500 (Redis streams) |") for row in fast)
 
 
 def test_every_worker_is_compared_with_a_synced_redis() -> None:
     assert "--strict" in part_named("workers").options
-    found = [row for row in rows(render(measured())[pages.PAGE], "Workers") if "Celery" in row or "Python" in row]
-    assert found[:2] == ["| **Millpond, Python** | yes | 4 (3-9) | 60 |", "| Celery | yes | 2 | 400 |"]
-    assert found[-2:] == ["| **Celery's worker** | yes | 3 | 60 |", "| Celery | yes | 2 | 400 |"]
+    written = render(measured())
+    assert rows(written[pages.DETAILS], "Workers")[:2] == [
+        "| **Millpond, Python** | 4 (3-9) | 60 |",
+        "| Celery | 2 | 400 |",
+    ]
+    assert rows(written[pages.PAGE], "Workers")[-3::2] == ["| **Celery's worker** | 3 | 60 |", "| Celery | 2 | 400 |"]
+
+
+def test_the_page_lists_each_version_once() -> None:
+    page = render(measured())[pages.PAGE]
+    assert "The peers are BullMQ 6.0, Redis 8.0, NATS 2.0, apalis 1.0-rc.1," in page
+    assert page.count("BullMQ 6.0") == 1
 
 
 def test_the_readme_has_the_best_synced_peers_and_both_pages_admit_the_simulation() -> None:
@@ -252,9 +261,13 @@ def test_iggy_is_measured_only_with_its_server() -> None:
 def test_a_peer_is_listed_as_ahead_only_where_it_is() -> None:
     assert rows(render(measured())[pages.PAGE], "Where peers are ahead") == []
     written = render(measured(redis_per_s=2000))
-    ahead = rows(written[pages.PAGE], "Where peers are ahead")
-    assert "| fast disk, batches: 1 KiB published a second | 1,000 |  | 2,000 (Redis 1.2.3 streams) |" in ahead
-    assert "| fast disk, a steady load: median latency, ms | 1,000 |  | 500 (Redis 1.2.3 streams) |" in ahead
+    assert rows(written[pages.PAGE], "Where peers are ahead") == [
+        "| fast disk, batches | Redis streams (not synced) |",
+        "| fast disk, a steady load | Redis streams (not synced) |",
+    ]
+    ahead = rows(written[pages.DETAILS], "Every measure that a peer leads")
+    assert "| fast disk, batches: 1 KiB published a second | 1,000 |  | 2,000 (Redis streams) |" in ahead
+    assert "| fast disk, a steady load: median latency, ms | 1,000 |  | 500 (Redis streams) |" in ahead
     assert len(ahead) == 6
     assert "ahead) in 6 of [all" in written[pages.README]
     assert "a synced peer leads" not in written[pages.README]
@@ -284,7 +297,7 @@ def test_the_lead_of_iggy_is_reported_unless_it_was_measured_again() -> None:
     results["servers"]["report"] = servers({("millpond", "strict"): 1, ("iggy", "strict"): 2})
     written = render(results)
     assert "Iggy 0.8.0" not in written[pages.PAGE]
-    assert "| fast disk, batches: 1 KiB consumed a second | 1 | 2 (Iggy 1.2.3) |  |" in written[pages.PAGE]
+    assert "| fast disk, batches: 1 KiB consumed a second | 1 | 2 (Iggy) |  |" in written[pages.DETAILS]
 
 
 @pytest.mark.parametrize("name", [part.name for part in PARTS])
@@ -311,7 +324,7 @@ def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
     assert "Redis 8.0 streams failed in some rounds." in page
     assert "PostgreSQL failed in 3 of its measurements" in page
     assert "NATS 2.0 JetStream failed in some rounds." in page
-    assert "| NATS 2.0 JetStream | yes | 25 | 25 | 10 | failed |" in rows(page, "One job per request")
+    assert "| NATS JetStream | 25 | 25 | 10 | failed |" in rows(page, "One job per request")
 
 
 def test_only_the_figures_of_the_readme_change() -> None:
@@ -340,7 +353,7 @@ def test_all_links_hold_with_the_written_pages(tmp_path: Path) -> None:
     git(tmp_path, "init", "--quiet")
     # Only the listed pages are checked, and checking all would take long.
     linking = git(ROOT, "grep", "--files-with-matches", "performance.md", "--", "*.md").splitlines()
-    git(tmp_path, "add", *linking, str(pages.PAGE))
+    git(tmp_path, "add", *linking, str(pages.PAGE), str(pages.DETAILS))
     subprocess.run([tmp_path / ".ci/links"], check=True)
 
 

@@ -70,7 +70,7 @@ async function stream(name, slots) {
       await redis.xgroup("CREATE", name, "run", 0, "MKSTREAM");
       const run = async () => {
         // The acks travel with the next read, in one write. Two writes could each wait for a sync.
-        for (let requests = redis.pipeline(); ; ) {
+        for (let requests = redis.pipeline(); ;) {
           requests.xreadgroup("GROUP", "run", "one", "COUNT", slots, "BLOCK", 0, "STREAMS", name, ">");
           const [error, read] = (await requests.exec())?.at(-1) ?? [];
           if (error) throw error;

@@ -113,7 +113,7 @@ PARTS = [
     _ask("cluster", 3, 90, "--only cluster"),
     _drain("workers", 65, "--application --strict --no-idle", 4000),
     _drain("celery", 35, "--celery", 6000),
-    _ask("backlog", 1, 130, "--only backlog"),
+    _ask("backlog", 1, 150, "--only backlog"),
     Part("cluster-batches", "peers", 1, 70, "--quick --clusters --rounds 1 --failovers 0", "", "", peers=CLUSTERS),
     Part("servers", "peers", 1, 230, "--quick --rounds 1", "", "", peers=SERVERS),
 ]

@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 90
     env:
       # Pinned, because each release of Clippy adds warnings.
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:

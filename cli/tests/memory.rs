@@ -175,7 +175,7 @@ fn peers(broker: &Broker) -> Endpoint {
     let mut roots = rustls::RootCertStore::empty();
     let ca = CertificateDer::from_pem_file(broker.data.join("tls").join("ca.pem")).unwrap();
     roots.add(ca).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(millpond_net::crypto::ring_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

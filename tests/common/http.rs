@@ -22,7 +22,7 @@ pub struct Response {
 /// Creates a client that keeps its connections open, and has no time limit.
 pub fn client() -> Client {
     // reqwest needs TLS settings even for plain HTTP.
-    let provider = rustls::crypto::ring::default_provider().into();
+    let provider = millpond_net::crypto::ring_provider().into();
     let tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring supports them")

@@ -60,10 +60,7 @@ impl<'a> Bystander<'a> {
         let stopped = attackers.try_join_next();
         assert!(stopped.is_none(), "an attacker has stopped: {stopped:?}");
         attackers.shutdown().await;
-        #[expect(clippy::print_stdout, reason = "prints figures for people and scripts")]
-        {
-            println!("durability: hostile_{name}_publish_p99_us {}", p99.as_micros());
-        }
+        println!("durability: hostile_{name}_publish_p99_us {}", p99.as_micros());
         let baseline = self.baseline;
         assert!(p99 < max, "{name}: p99 is {p99:?}, baseline {baseline:?}");
     }
@@ -93,7 +90,7 @@ async fn a_flood_of_invalid_packets_does_not_slow_other_clients() {
     for _ in 0..2 {
         attackers.spawn(async move {
             let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-            for n in 0u32.. {
+            for n in 0..u32::MAX {
                 // Mix long headers with valid and invalid versions, short headers, and many sizes.
                 let mut packet = vec![n as u8; 1 + (n as usize * 97) % 1_400];
                 packet[0] = [0xc3, 0x40, 0xff, 0x00][n as usize % 4];
@@ -241,7 +238,7 @@ async fn slow_writers_and_readers_do_not_slow_other_clients() {
             reader.bytes(&ConsumerCredit { credit, begun }.encode()).await;
             let frame = publish_frame(0, 1, &vec![Message::new(vec![7; 1_000]); 1_000]);
             let settle = whole_frame(FrameType::Settle, &vec![0xff; 1 << 20]);
-            for at in 0.. {
+            for at in 0..frame.len() {
                 writer.bytes(&frame[at..=at]).await;
                 settlements.bytes(&settle[at..=at]).await;
                 sleep(5 * PAUSE).await;

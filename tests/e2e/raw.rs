@@ -42,7 +42,7 @@ impl Peer {
         let mut roots = rustls::RootCertStore::empty();
         let ca = broker.ca_pem().unwrap();
         roots.add(CertificateDer::from_pem_slice(&ca).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(millpond_net::crypto::ring_provider());
         let mut tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()

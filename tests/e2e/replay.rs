@@ -128,7 +128,7 @@ async fn a_stream_that_has_caught_up_holds_no_memory_that_others_want() {
     let listening = tokio::spawn(async move { while let Some(Ok(_)) = ledger.next().await {} });
     // Keep publishing, so that the stream is never idle for long.
     let publishing = tokio::spawn(async move {
-        for n in MANY.. {
+        for n in MANY..MANY + 10_000 {
             orders.send(Message::new(payload(n))).await.unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -33,7 +33,7 @@ use quinn::{
     VarInt,
 };
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{self, cipher_suite};
+use rustls::crypto::ring::cipher_suite;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::TLS13;
@@ -445,7 +445,7 @@ fn endpoint(role: Role, mtu: u16, server: Option<quinn::ServerConfig>) -> Result
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
-        ..ring::default_provider()
+        ..millpond_net::crypto::ring_provider()
     })
 }
 

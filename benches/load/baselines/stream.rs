@@ -12,4 +12,4 @@ pub async fn discard(receive: &mut quinn::RecvStream) -> Result<()> {
 }
 
 /// The first byte that the sink sends on a window, read or consume stream.
-pub const READY: [u8; 1] = [b'y'];
+pub const READY: [u8; 1] = *b"y";

@@ -64,8 +64,8 @@ fn check(text: &str) -> Result<String, String> {
     parse(text).map(|_| text.to_owned())
 }
 
-fn now() -> jiff::Zoned {
-    jiff::Timestamp::now().to_zoned(local_zone())
+fn now() -> jiff::ZonedDateTime {
+    jiff::Timestamp::now().to_zoned_datetime(local_zone())
 }
 
 /// Returns this machine's time zone. A container may lack the zones' files, so `TZ` is first looked up in the built-in ones.

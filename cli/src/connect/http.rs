@@ -11,6 +11,7 @@ use millpond_broker::internal::{WIRE_MEDIA_TYPE, WIRE_PATH, causes};
 use millpond_client::internal::{Listener, PostError, connect_over_http, https_config};
 use millpond_client::limits::SEEDS_MAX;
 use millpond_client::{Client, ClientBuilder, Error, ErrorCode, WireError};
+use millpond_net::crypto::ring_provider;
 use millpond_protocol::frame::HEADER_BYTES;
 use millpond_protocol::limits::RESPONSE_BYTES_MAX;
 use millpond_protocol::release::OLDEST_RELEASE;
@@ -69,7 +70,11 @@ pub fn is_loopback(url: &Url) -> bool {
 
 /// Returns the TLS settings for plain HTTP. Without any, reqwest would load the system's roots, which may be missing.
 pub fn unused_tls() -> ClientConfig {
-    ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()
+    ClientConfig::builder_with_provider(ring_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default versions")
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth()
 }
 
 /// Connects through the first of `urls` that serves. `tls_name` replaces their hosts in the check of the certificate.

@@ -2,7 +2,7 @@
 //!
 //! Unlike other times, it may leave out its zone. The command then says which zone it has used.
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
@@ -12,7 +12,7 @@ use super::duration;
 use super::timestamp::{self, TimeError};
 
 /// Parses a time. `now` supplies a missing zone. A time of day without a date is the latest one that has passed.
-pub fn parse(text: &str, now: &Zoned) -> Result<Timestamp, String> {
+pub fn parse(text: &str, now: &ZonedDateTime) -> Result<Timestamp, String> {
     parse_up_to(text, now, now)
 }
 
@@ -21,13 +21,13 @@ pub fn parse(text: &str, now: &Zoned) -> Result<Timestamp, String> {
 pub fn parse_period(
     since: Option<&str>,
     until: Option<&str>,
-    now: &Zoned,
+    now: &ZonedDateTime,
 ) -> Result<(Option<Timestamp>, Option<Timestamp>), String> {
     let start = since.map(|text| parse(text, now)).transpose()?;
     let named = start.filter(|_| !since.is_some_and(is_relative));
     let latest = named.and_then(|start| {
         let start = jiff::Timestamp::from_microsecond(start.0.try_into().ok()?).ok()?;
-        let day_later = start.to_zoned(now.time_zone().clone()).tomorrow().ok()?;
+        let day_later = start.to_zoned_datetime(now.time_zone().clone()).tomorrow().ok()?;
         Some(day_later.min(now.end_of_day().ok()?))
     });
     let end = until.map(|text| parse_up_to(text, now, latest.as_ref().unwrap_or(now)));
@@ -40,7 +40,11 @@ fn is_relative(text: &str) -> bool {
 }
 
 /// Parses a time. A time of day without a date is the last one up to `latest`.
-fn parse_up_to(text: &str, now: &Zoned, latest: &Zoned) -> Result<Timestamp, String> {
+fn parse_up_to(
+    text: &str,
+    now: &ZonedDateTime,
+    latest: &ZonedDateTime,
+) -> Result<Timestamp, String> {
     let exact = |text: &str| timestamp::parse(text, now.timestamp());
     let (local, zone) = match exact(text) {
         Ok(time) => return Ok(time),
@@ -75,7 +79,7 @@ pub fn describe(time: Timestamp, zone: &TimeZone) -> String {
     let Ok(Ok(instant)) = instant else {
         return timestamp::short(time);
     };
-    let local = instant.to_zoned(zone.clone());
+    let local = instant.to_zoned_datetime(zone.clone());
     let utc = instant.strftime("%F %T UTC");
     match local.offset().is_zero() {
         true => utc.to_string(),
@@ -84,7 +88,11 @@ pub fn describe(time: Timestamp, zone: &TimeZone) -> String {
 }
 
 /// Parses `[DAY] [CLOCK] [ZONE]`, which must have one of the first two.
-fn informal(text: &str, now: &Zoned, latest: &Zoned) -> Result<(DateTime, TimeZone), String> {
+fn informal(
+    text: &str,
+    now: &ZonedDateTime,
+    latest: &ZonedDateTime,
+) -> Result<(DateTime, TimeZone), String> {
     let invalid = || {
         format!(
             "{text:?} is not a valid time: write one like 14:05, \"yesterday 2pm\", \"14:05 UTC\", \"2h ago\" or 2026-01-31T09:30:00Z"
@@ -166,9 +174,9 @@ fn split_clock(text: &str) -> Option<(Time, &str)> {
 mod tests {
     use super::*;
 
-    fn berlin(time: &str) -> Zoned {
+    fn berlin(time: &str) -> ZonedDateTime {
         let zone = timestamp::time_zone("Europe/Berlin").unwrap();
-        time.parse::<jiff::Timestamp>().unwrap().to_zoned(zone)
+        time.parse::<jiff::Timestamp>().unwrap().to_zoned_datetime(zone)
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! The state of one job, and how it is read from the reply to a lookup.
 
-use std::time::SystemTime;
-
 use millpond_protocol::call::{OutageFailures, PartCounts, PartOf, SavedValueSummary};
 use millpond_protocol::{Offset, Timestamp};
 use serde::Deserialize;
@@ -265,5 +263,5 @@ fn saved_value((given, json): (SavedJson, &str)) -> SavedValueSummary {
 }
 
 fn timestamp(time: jiff::Timestamp) -> Timestamp {
-    SystemTime::from(time).into()
+    Timestamp(u64::try_from(time.as_microsecond()).unwrap_or(0))
 }

@@ -399,7 +399,7 @@ fn certified(change: impl FnOnce(&mut CertificateParams)) -> (quinn::ServerConfi
     let mut params = CertificateParams::new(names).unwrap();
     change(&mut params);
     let certificate = params.signed_by(&key, &issuer).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(millpond_net::crypto::ring_provider());
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

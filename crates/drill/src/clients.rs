@@ -3,6 +3,7 @@
 //! How a consumer handles a message depends only on its digest and its attempt and delivery numbers, so it is
 //! repeatable.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -73,7 +74,7 @@ impl Publisher {
                 let is_paused = self.is_paused.load(Ordering::Relaxed);
                 for _ in 0..if is_paused { 0 } else { self.burst } {
                     sequence += 1;
-                    if self.send(&mut producer, &recorder, sequence, &receipts).await.is_err() {
+                    if self.send(&mut producer, &recorder, sequence, &receipts).await.is_break() {
                         return;
                     }
                 }
@@ -83,18 +84,18 @@ impl Publisher {
         tokio::join!(sending, acks);
     }
 
-    /// Sends one message and passes its receipt to `receipts`. An error means that nothing more can be sent.
+    /// Sends one message and passes its receipt to `receipts`. It breaks if nothing more can be sent.
     pub async fn send(
         &self,
         producer: &mut Producer,
         recorder: &Recorder,
         sequence: u64,
         receipts: &mpsc::Sender<(Sent, Receipt)>,
-    ) -> Result<(), ()> {
+    ) -> ControlFlow<()> {
         let sent = self.sent(sequence);
         let message = Message::new(message_payload(sent.digest));
         // Reserve the receipt's slot first, so that the result of every sent message gets recorded.
-        let slot = receipts.reserve().await.map_err(|_| ())?;
+        let Ok(slot) = receipts.reserve().await else { return ControlFlow::Break(()) };
         recorder.sent(self.identity(), self.topic, sent, self.persistent);
         let queued = producer.enqueue_with_sequence(message, Sequence(sequence)).await;
         match queued {
@@ -104,10 +105,10 @@ impl Publisher {
             }
             Err(error) => {
                 recorder.fault(format!("{} cannot send: {error}", self.id()));
-                return Err(());
+                return ControlFlow::Break(());
             }
         }
-        Ok(())
+        ControlFlow::Continue(())
     }
 
     async fn record_acks(

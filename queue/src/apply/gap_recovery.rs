@@ -79,9 +79,8 @@ impl Queue {
     /// Returns the recovery hint for a commit group with publishes to these topics from these producers.
     #[must_use]
     pub fn recovery_hint(&self, touched: &[(TopicId, ProducerKey)]) -> Record<'_> {
-        let mut topics: SmallVec<[_; 4]> = touched.iter().map(|(topic, _)| *topic).collect();
-        let mut producers: SmallVec<[_; 4]> =
-            touched.iter().map(|(_, producer)| *producer).collect();
+        let mut topics: SmallVec<_, 4> = touched.iter().map(|(topic, _)| *topic).collect();
+        let mut producers: SmallVec<_, 4> = touched.iter().map(|(_, producer)| *producer).collect();
         topics.sort_unstable();
         topics.dedup();
         producers.sort_unstable();

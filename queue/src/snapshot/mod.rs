@@ -569,7 +569,7 @@ fn span(part: u64, shift: u32, lowest: u64) -> (u64, u64) {
 }
 
 fn encode<T: Serialize>(value: &T) -> Option<Bytes> {
-    let bytes = postcard::to_allocvec(value).expect("encoding into memory cannot fail");
+    let bytes = postcard::to_vec(value).expect("encoding into memory cannot fail");
     Some(Bytes::from(bytes))
 }
 
@@ -595,7 +595,7 @@ mod tests {
             last: Timestamp(u64::MAX),
             before: u64::MAX,
         };
-        let bytes = postcard::to_stdvec(&row).unwrap();
+        let bytes = postcard::to_vec(&row).unwrap();
         assert_eq!(bytes.len(), ROW_CHUNK_BYTES_MAX);
     }
 }

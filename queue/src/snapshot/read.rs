@@ -451,8 +451,5 @@ const INVALID_LANES: RestoreError =
 const INVALID_SET: RestoreError = RestoreError::Contradiction("an offset set is invalid");
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(chunk: u64, bytes: &'a [u8]) -> Result<T> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        _ => Err(RestoreError::Chunk { chunk }),
-    }
+    postcard::from_bytes_exact(bytes).map_err(|_| RestoreError::Chunk { chunk })
 }

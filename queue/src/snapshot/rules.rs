@@ -14,7 +14,7 @@ where
     T: Serialize,
     R: Value + Default + PartialEq,
 {
-    let mut bytes = postcard::to_allocvec(fixed).expect("encoding into memory cannot fail");
+    let mut bytes = postcard::to_vec(fixed).expect("encoding into memory cannot fail");
     if *rules != R::default() {
         bytes.extend(rules.encode());
     }

@@ -137,10 +137,8 @@ impl Queue {
         const INVALID: RestoreError = RestoreError::Contradiction("a table is invalid");
         let mut pages = BTreeSet::new();
         for (&chunk, bytes) in chunks.iter().filter(|(id, _)| is_descriptor(**id)) {
-            let descriptor: Descriptor = match postcard::take_from_bytes(bytes) {
-                Ok((descriptor, [])) => descriptor,
-                _ => return Err(RestoreError::Chunk { chunk }),
-            };
+            let descriptor: Descriptor =
+                postcard::from_bytes_exact(bytes).map_err(|_| RestoreError::Chunk { chunk })?;
             if !descriptor.page_ids().all(|page| pages.insert(page)) {
                 return Err(INVALID);
             }

@@ -55,6 +55,5 @@ impl Declarations {
 }
 
 fn encoded_bytes(declared: &Declared) -> usize {
-    let counter = postcard::ser_flavors::Size::default();
-    postcard::serialize_with_flavor(declared, counter).expect("counting bytes cannot fail")
+    postcard::serialized_size(declared).expect("counting bytes cannot fail")
 }

@@ -202,8 +202,7 @@ impl Encoder for Vec<u8> {
     }
 
     fn value(&mut self, value: &impl Serialize) {
-        let extended = postcard::to_extend(value, std::mem::take(self));
-        *self = extended.expect("encoding into memory cannot fail");
+        postcard::to_extend(value, self).expect("encoding into memory cannot fail");
     }
 }
 

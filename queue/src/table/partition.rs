@@ -89,7 +89,7 @@ impl Descriptor {
     }
 
     fn encode(&self) -> Bytes {
-        let bytes = postcard::to_allocvec(self).expect("encoding into memory cannot fail");
+        let bytes = postcard::to_vec(self).expect("encoding into memory cannot fail");
         Bytes::from(bytes.into_boxed_slice())
     }
 }

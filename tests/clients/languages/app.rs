@@ -1,5 +1,4 @@
 //! The Rust program of test_languages.py, which describes its tasks and steps. app.py and app.js are its twins.
-#![expect(clippy::print_stdout, reason = "the test reads events from there")]
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -182,7 +182,7 @@ impl<S: Storage> Capture<S> {
 
     /// Returns the list of files and their roles, for [`Rebuild`](crate::Rebuild).
     pub fn description(&self) -> Vec<u8> {
-        postcard::to_stdvec(&self.log.state).expect("a manifest has only plain, sized data")
+        postcard::to_vec(&self.log.state).expect("a manifest has only plain, sized data")
     }
 
     pub fn parts(&self) -> &[CapturedPart] {

@@ -73,7 +73,7 @@ impl<S: Storage> Log<S> {
         };
         Ok(Some(Export {
             index,
-            description: postcard::to_stdvec(&state).map_err(io::Error::other)?,
+            description: postcard::to_vec(&state).map_err(io::Error::other)?,
             files: names.into_iter().map(open).collect::<io::Result<_>>()?,
             missing,
             _pins: pins,

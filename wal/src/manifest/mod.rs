@@ -320,7 +320,7 @@ fn encode(
     durable: LogIndex,
     previous_crc: u32,
 ) -> (crate::storage::buffer::AlignedBuf, u32) {
-    let payload = postcard::to_stdvec(change).expect("a change has only plain, sized data");
+    let payload = postcard::to_vec(change).expect("a change has only plain, sized data");
     let mut raw = RawManifestHeader {
         magic: MAGIC,
         crc: U32::ZERO,

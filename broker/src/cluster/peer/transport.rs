@@ -295,8 +295,8 @@ pub async fn write_message(
     message: &impl Serialize,
     payloads: &[Bytes],
 ) -> io::Result<()> {
-    let mut framed =
-        postcard::to_extend(&(GROUP, message), vec![0; 4]).map_err(io::Error::other)?;
+    let mut framed = vec![0; 4];
+    postcard::to_extend(&(GROUP, message), &mut framed).map_err(io::Error::other)?;
     let length = u32::try_from(framed.len() - 4).map_err(io::Error::other)?;
     framed[..4].copy_from_slice(&length.to_le_bytes());
     let mut chunks = [&[framed.into()], payloads].concat();

@@ -34,7 +34,7 @@ pub struct JoinToken {
 
 impl JoinToken {
     pub fn encode(&self) -> String {
-        let mut bytes = postcard::to_stdvec(self).expect("encoding into memory cannot fail");
+        let mut bytes = postcard::to_vec(self).expect("encoding into memory cannot fail");
         bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }

@@ -402,7 +402,8 @@ fn list_headers(headers: &HeaderMap) -> Headers {
 }
 
 fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut framed = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
+    let mut framed = vec![0; 4];
+    postcard::to_extend(message, &mut framed).map_err(io::Error::other)?;
     let length = u32::try_from(framed.len() - 4).map_err(io::Error::other)?;
     framed[..4].copy_from_slice(&length.to_le_bytes());
     Ok(framed)

@@ -169,7 +169,7 @@ async fn post(origins: &Origins, origin: &str) -> Result<u16, Failure> {
 async fn a_ca_and_headers_apply_only_to_their_own_origin() {
     let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(millpond_net::crypto::ring_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -175,7 +175,7 @@ pub(crate) mod tests {
         let mut roots = rustls::RootCertStore::empty();
         let ca = CertificateDer::from_pem_file(tls::ca_path(&config.data)).unwrap();
         roots.add(ca).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(millpond_net::crypto::ring_provider());
         let mut crypto = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -257,7 +257,7 @@ pub(crate) mod tests {
     fn client_config(data: &std::path::Path) -> quinn::ClientConfig {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(tls::ca_path(data)).unwrap()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(millpond_net::crypto::ring_provider());
         let mut crypto = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()

@@ -52,7 +52,7 @@ impl Pool {
 
     fn change(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
         let order = Ordering::Relaxed;
-        self.0.free.fetch_update(order, order, change).is_ok()
+        self.0.free.try_update(order, order, change).is_ok()
     }
 }
 

@@ -111,7 +111,7 @@ impl WindowReservation {
             (added > 0).then(|| free - added)
         };
         let order = Ordering::Relaxed;
-        if let Ok(before) = self.pool.free.fetch_update(order, order, take) {
+        if let Ok(before) = self.pool.free.try_update(order, order, take) {
             self.bytes += added;
             let half = self.pool.capacity / 2;
             if before >= half && before - added < half {

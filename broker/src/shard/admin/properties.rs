@@ -217,7 +217,7 @@ pub fn edit<'a>(
     };
     let named = NamedEdit { topic, subscription: subscription.as_deref(), edit, offsets };
     Properties {
-        named: Some(named).filter(|_| !offsets.is_empty()),
+        named: (!offsets.is_empty()).then_some(named),
         ..action(name, &names(topic, subscription), need)
     }
 }

@@ -104,7 +104,7 @@ mod tests {
         let address = server.local_addr().unwrap().to_string();
         let serving = async {
             let mut probe = [0; PROBE_BYTES];
-            for count in 0.. {
+            for count in 0..100_000 {
                 let (_, from) = server.recv_from(&mut probe).await.unwrap();
                 if count == 50 {
                     sleep(stall).await;

@@ -142,7 +142,7 @@ pub fn occurrence(one: &ScheduleDetails, at: Timestamp) -> String {
     let local = || {
         let zone = millpond_api::timestamp::time_zone(one.time_zone.as_ref()?).ok()?;
         let at = jiff::Timestamp::from_microsecond(at.0.try_into().ok()?).ok()?;
-        Some(at.to_zoned(zone).strftime("%a %F %R %Z").to_string())
+        Some(at.to_zoned_datetime(zone).strftime("%a %F %R %Z").to_string())
     };
     local().unwrap_or_else(|| timestamp::short(at))
 }

@@ -61,7 +61,11 @@ impl LineQueue {
         let shared = &self.shared;
         self.added.fetch_add(1, SeqCst);
         shared.bytes.fetch_add(line.len(), SeqCst);
-        while shared.bytes.load(SeqCst) > BYTES_MAX && shared.drop_oldest() {}
+        while shared.bytes.load(SeqCst) > BYTES_MAX {
+            if !shared.drop_oldest() {
+                break;
+            }
+        }
         while let Err(TrySendError::Full(refused)) = self.sender.try_send(line) {
             line = refused;
             shared.drop_oldest();

@@ -84,6 +84,6 @@ fn saved_checkpoints_of_every_version_load() {
     let from_binary = |bytes| postcard::from_bytes::<(StreamCheckpoint, u8)>(bytes).unwrap();
     assert_eq!(from_binary(&[3, 4, 9]), (old, 9));
     let binary: &[u8] = &[0x83, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x40, 4, 5, 9];
-    assert_eq!(postcard::to_stdvec(&(new, 9u8)).unwrap(), binary);
+    assert_eq!(postcard::to_vec(&(new, 9u8)).unwrap(), binary);
     assert_eq!(from_binary(binary), (new, 9));
 }

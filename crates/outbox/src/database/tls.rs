@@ -180,7 +180,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         // rustls cannot parse a version 1 certificate, which `openssl x509 -req` makes and `require` must accept.
         let key = Certificate::from_der(certificate)
-            .and_then(|parsed| parsed.tbs_certificate.subject_public_key_info.to_der())
+            .and_then(|parsed| parsed.tbs_certificate().subject_public_key_info().to_der())
             .map_err(|_| CertificateError::BadEncoding)?;
         verify_tls13_signature_with_raw_key(message, &key.into(), signature, &self.algorithms)
     }
@@ -192,8 +192,7 @@ impl ServerCertVerifier for Verifier {
 
 fn has_common_name(certificate: &[u8], host: &str) -> bool {
     Certificate::from_der(certificate).is_ok_and(|parsed| {
-        let parts = parsed.tbs_certificate.subject.0;
-        let mut attributes = parts.iter().flat_map(|part| part.0.iter());
+        let mut attributes = parsed.tbs_certificate().subject().iter();
         let name = attributes.find(|attribute| attribute.oid == COMMON_NAME);
         name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.as_bytes()))
     })

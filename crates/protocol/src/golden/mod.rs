@@ -58,7 +58,7 @@ impl Listing {
     /// Adds values that occur inside frames.
     fn values<T: Serialize>(&mut self, samples: &[(&str, T)]) {
         for (name, value) in samples {
-            self.bytes(name, &postcard::to_stdvec(value).unwrap());
+            self.bytes(name, &postcard::to_vec(value).unwrap());
         }
     }
 

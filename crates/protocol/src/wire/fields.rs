@@ -265,7 +265,7 @@ fn expect_end(rest: &[u8]) -> Result<(), DecodeError> {
 }
 
 pub(crate) fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("postcard encodes every sequence of known length")
+    postcard::to_vec(value).expect("postcard encodes every sequence of known length")
 }
 
 pub(crate) fn from_postcard<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, DecodeError> {

@@ -200,7 +200,7 @@ pub fn header(kind: FrameType, length: usize) -> [u8; HEADER_BYTES] {
 /// # Errors
 /// Returns `TooLong` if the body exceeds [`body_bytes_max`]. The caller must then split its response into pages.
 pub fn encode<T: Serialize>(kind: FrameType, value: &T) -> Result<Bytes, FrameError> {
-    let body = postcard::to_stdvec(value).map_err(|_| FrameError::Body("it cannot be encoded"))?;
+    let body = postcard::to_vec(value).map_err(|_| FrameError::Body("it cannot be encoded"))?;
     let max = body_bytes_max(kind);
     if body.len() > max {
         let found = body.len();

@@ -40,7 +40,7 @@ impl Queue {
         &mut self,
         id: SubscriptionId,
         names: impl Iterator<Item = Option<&'a str>>,
-    ) -> SmallVec<[TaskId; 8]> {
+    ) -> SmallVec<TaskId, 8> {
         if !self.has_tasks(id) {
             return SmallVec::new();
         }

@@ -82,7 +82,7 @@ impl Queue {
         id: TopicId,
         messages: impl Iterator<Item = (u32, MessageView<'a>)>,
         check: &KeyCheck,
-    ) -> SmallVec<[Placed<'a>; 4]> {
+    ) -> SmallVec<Placed<'a>, 4> {
         let level = self.rule_level();
         let Some(topic) = self.topics.get_mut(&id) else {
             return SmallVec::new();
@@ -94,7 +94,7 @@ impl Queue {
             false => check.next.0,
         };
         let mut known = check.repeats.iter().peekable();
-        let mut placed = SmallVec::<[Placed<'a>; 4]>::new();
+        let mut placed = SmallVec::<Placed<'a>, 4>::new();
         let mut batch = Batch::default();
         let mut next = topic.next;
         let base = next;

@@ -8,7 +8,7 @@ use millpond_protocol::call::task_in;
 use millpond_protocol::control::DeadReason;
 use millpond_protocol::filter::FilterBatch;
 use millpond_protocol::{MessageView, SubscriptionId, Timestamp, TopicId};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::apply::legacy::sort::legacy_subscriptions_max;
 use crate::effect::Effect;
@@ -51,18 +51,19 @@ impl Queue {
             sub.is_some_and(|sub| sub.frontier() == Some(base) && !sub.foreign.contains(base))
         };
         let ids = sorting.copied().take(subscriptions_max);
-        let ids = SmallVec::<[_; 4]>::from_iter(ids.filter(is_up_to_date));
+        let ids = SmallVec::<_, 4>::from_iter(ids.filter(is_up_to_date));
         if ids.is_empty() {
             return;
         }
         let views = messages().take(count as usize);
-        let mut messages = SmallVec::<[_; 4]>::with_capacity(count as usize);
+        let mut messages = SmallVec::<_, 4>::with_capacity(count as usize);
         messages.extend(views);
         let mut batch = FilterBatch::new(&messages);
         // One bit per message, set once any subscription keeps it. Such a message cannot be
         // unclaimed, so the other subscriptions need not be checked for it below.
-        let mut claimed: SmallVec<[_; 1]> =
-            smallvec![0_u64; messages.len().div_ceil(Span::OFFSETS_MAX as usize)];
+        let mut claimed: SmallVec<_, 1> =
+            std::iter::repeat_n(0_u64, messages.len().div_ceil(Span::OFFSETS_MAX as usize))
+                .collect();
         for id in ids {
             let sub = self.subscriptions.get(&id);
             let Some(sub) = sub.filter(|_| tests_left > 0 && cost_left > 0) else {

@@ -407,15 +407,12 @@ fn checked_take(take: TakeRecord) -> Result<TakeRecord, RecordError> {
 }
 
 pub(in crate::record) fn put<T: Serialize>(value: &T, out: &mut Vec<u8>) {
-    postcard::to_io(value, out).expect("encoding into memory cannot fail");
+    postcard::to_extend(value, out).expect("encoding into memory cannot fail");
 }
 
 pub(in crate::record) fn get<'a, T: Deserialize<'a>>(
     kind: u8,
     bytes: &'a [u8],
 ) -> Result<T, RecordError> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        _ => Err(RecordError::Layout { kind }),
-    }
+    postcard::from_bytes_exact(bytes).map_err(|_| RecordError::Layout { kind })
 }

@@ -325,9 +325,9 @@ mod tests {
         ];
         for (mask, difference) in bad {
             let mut page = vec![0];
-            page = postcard::to_extend(&mask, page).unwrap();
+            postcard::to_extend(&mask, &mut page).unwrap();
             for _ in 0..mask.count_ones() {
-                page = postcard::to_extend(&difference, page).unwrap();
+                postcard::to_extend(&difference, &mut page).unwrap();
             }
             assert_eq!(decoded(&page), None, "{mask:x}");
         }

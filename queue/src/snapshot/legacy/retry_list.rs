@@ -11,8 +11,7 @@ use crate::state::topic::Overrides;
 
 /// Returns `None` if the chunk is invalid.
 pub fn read(chunk: &[u8]) -> Option<Vec<RetryRow<'_>>> {
-    let (entries, rest) = postcard::take_from_bytes::<Vec<RetryChunk<'_>>>(chunk).ok()?;
-    let entries = rest.is_empty().then_some(entries)?;
+    let entries: Vec<RetryChunk<'_>> = postcard::from_bytes_exact(chunk).ok()?;
     Some(entries.into_iter().map(RetryChunk::row).collect())
 }
 

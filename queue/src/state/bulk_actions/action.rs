@@ -98,7 +98,7 @@ impl BulkAction {
     /// Returns its selection without the texts that it has looked for, if it has ended and still has any. They are parts of
     /// jobs, such as a customer's address. The names of tasks stay.
     pub fn erased_selection(&self) -> Option<Selection> {
-        let mut erased = Some(&self.plan.selection).filter(|_| !self.is_running())?.clone();
+        let mut erased = (!self.is_running()).then(|| self.plan.selection.clone())?;
         let conditions = self.plan.selection.filter.conditions();
         let (of_task, others): (Vec<_>, Vec<_>) =
             conditions.partition(|it| it.starts_with("millpond-task="));

@@ -476,8 +476,8 @@ impl OffsetSet {
             return true;
         }
         let mut words = [0; WORDS];
-        for (word, bytes) in words.iter_mut().zip(bytes.chunks_exact(8)) {
-            *word = bytes.iter().rev().fold(0, |w, b| w << 8 | u64::from(*b));
+        for (word, bytes) in words.iter_mut().zip(bytes.as_chunks().0) {
+            *word = u64::from_le_bytes(*bytes);
         }
         let count: u32 = words.iter().map(|w: &u64| w.count_ones()).sum();
         if bytes.len() != WORDS * 8 || count == 0 || u64::from(count) == CHUNK {

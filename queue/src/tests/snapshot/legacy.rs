@@ -104,9 +104,9 @@ fn delays_overrides_dead_letters_and_aliases_migrate_unchanged() {
     let alias = (3_u64, (topic, Offset(0)));
     let none: &[u8] = &[];
     let old = [
-        (chunk_id(3, topic.0), postcard::to_allocvec(&vec![row])),
-        (chunk_id(4, topic.0), postcard::to_allocvec(&(none, vec![alias]))),
-        (chunk_id(4, dead.0), postcard::to_allocvec(&(vec![letter], none))),
+        (chunk_id(3, topic.0), postcard::to_vec(&vec![row])),
+        (chunk_id(4, topic.0), postcard::to_vec(&(none, vec![alias]))),
+        (chunk_id(4, dead.0), postcard::to_vec(&(vec![letter], none))),
     ];
     let mut chunks = without_tables(&rig.queue, 3);
     chunks.extend(old.map(|(id, bytes)| (id, bytes.unwrap().into())));

@@ -50,7 +50,7 @@ impl Slots {
 
     fn take(&self) -> Option<Slot> {
         let order = Ordering::Relaxed;
-        let taken = self.0.fetch_update(order, order, |free| free.checked_sub(1));
+        let taken = self.0.try_update(order, order, |free| free.checked_sub(1));
         taken.is_ok().then(|| Slot(self.clone()))
     }
 }

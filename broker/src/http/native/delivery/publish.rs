@@ -91,7 +91,7 @@ pub(crate) async fn batch(mut request: ApiRequest) -> Handled {
     ok_direct(&direct::batch(Ok(&published)), bytes)
 }
 
-fn read_messages(request: &mut ApiRequest) -> Result<SmallVec<[Message; 1]>, Refusal> {
+fn read_messages(request: &mut ApiRequest) -> Result<SmallVec<Message, 1>, Refusal> {
     let items = request.items(Verbatim::Payloads(2), read_message)?;
     let mut messages = SmallVec::with_capacity(items.len());
     for message in items {

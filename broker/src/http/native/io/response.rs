@@ -68,7 +68,7 @@ pub(crate) fn ok_direct(body: &impl Serialize, expected_bytes: usize) -> Handled
 }
 
 /// A response that is being written. A short one is allocated once, when its size is known.
-struct Text(SmallVec<[u8; 512]>);
+struct Text(SmallVec<u8, 512>);
 
 impl Write for Text {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -77,7 +77,7 @@ impl Write for Text {
 
     #[inline]
     fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.extend_from_slice(bytes);
+        self.0.extend_from_slice_copy(bytes);
         Ok(())
     }
 

@@ -143,7 +143,7 @@ impl MemberState {
 
 /// Encodes a [`MemberState`] or a [`Membership`] for the log.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(&(FORMAT, value)).expect("encoding into memory cannot fail")
+    postcard::to_vec(&(FORMAT, value)).expect("encoding into memory cannot fail")
 }
 
 /// Decodes the result of [`encode`]. The log has verified the bytes, so a failure means that a newer version wrote them.

@@ -10,7 +10,7 @@ fn slots<const N: usize>(expression: &str, zone: &str, after: &str) -> [String; 
     let mut slot = at(after);
     std::array::from_fn(|_| {
         slot = calendar.next_after(slot).unwrap();
-        let local = instant(slot).unwrap().to_zoned(calendar.zone.clone());
+        let local = instant(slot).unwrap().to_zoned_datetime(calendar.zone.clone());
         local.strftime("%m-%d %H:%M%:z").to_string()
     })
 }

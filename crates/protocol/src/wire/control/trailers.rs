@@ -85,8 +85,8 @@ mod tests {
             committed: Offset(6),
             now: Timestamp(7),
         };
-        assert_eq!(postcard::to_stdvec(&history).unwrap(), [1, 1, 2, 3, 4, 1, 5, 6, 7]);
+        assert_eq!(postcard::to_vec(&history).unwrap(), [1, 1, 2, 3, 4, 1, 5, 6, 7]);
         let timing = SessionTiming { idle_timeout_ms: 300 };
-        assert_eq!(postcard::to_stdvec(&timing).unwrap(), [0xac, 2]);
+        assert_eq!(postcard::to_vec(&timing).unwrap(), [0xac, 2]);
     }
 }

@@ -94,9 +94,9 @@ impl Flow {
         let is_first_level =
             self.order == DeliveryOrder::default() && self.keys == KeyBreakers::default();
         let bytes = match &self.opened_by {
-            None if is_first_level => postcard::to_allocvec(self),
-            None => postcard::to_allocvec(&(self, &self.order, &self.keys)),
-            Some(failure) => postcard::to_allocvec(&(self, &self.order, &self.keys, failure)),
+            None if is_first_level => postcard::to_vec(self),
+            None => postcard::to_vec(&(self, &self.order, &self.keys)),
+            Some(failure) => postcard::to_vec(&(self, &self.order, &self.keys, failure)),
         };
         bytes.expect("encoding into memory cannot fail")
     }

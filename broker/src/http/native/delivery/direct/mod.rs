@@ -225,7 +225,7 @@ struct Header<'a> {
 }
 
 /// Headers as an object, in the order of the names under which it shows them. Of namesakes, the last remains.
-struct HeaderObject<'a>(SmallVec<[(Cow<'a, str>, Header<'a>); 4]>);
+struct HeaderObject<'a>(SmallVec<(Cow<'a, str>, Header<'a>), 4>);
 
 impl<'a> TakenMessage<'a> {
     fn of(taken: &'a service::TakenMessage) -> Self {
@@ -237,7 +237,7 @@ impl<'a> TakenMessage<'a> {
             let (value, value_base64) = text_or_base64(bytes, |_| true);
             Header { name, value, value_base64 }
         });
-        let mut names = SmallVec::<[_; 8]>::from_iter(headers.clone().map(|it| it.name));
+        let mut names = SmallVec::<_, 8>::from_iter(headers.clone().map(|it| it.name));
         names.sort_unstable();
         let is_ambiguous = names.windows(2).any(|pair| pair[0] == pair[1])
             || names.iter().any(|name| name.ends_with("_base64"));

@@ -36,7 +36,7 @@ struct Document {
 }
 
 /// The values in the order of the text. An object is followed by its names and values in turn.
-type Nodes = SmallVec<[Node; INLINE_NODES]>;
+type Nodes = SmallVec<Node, INLINE_NODES>;
 
 #[derive(Copy, Clone)]
 enum Node {

@@ -34,7 +34,7 @@ pub(crate) struct UnreadFields {
     trees: Map<String, Value>,
     object: Option<Part>,
     /// The fields of `object` that are left, in the order of the text.
-    left: SmallVec<[Field; INLINE_FIELDS]>,
+    left: SmallVec<Field, INLINE_FIELDS>,
 }
 
 impl Unread {

@@ -42,7 +42,7 @@ def prepare(parts: list[Part], options: argparse.Namespace, results: Path) -> di
         needed.add("redis")
     if "workers" in names:
         needed |= {"nats", "redis"}
-        _require(["node", "npm"], "install Node 20 or later")
+        _require(["node", "npm"], "install Node 26 or later")
     if {"rust", "workers"} & set(names):
         _require(["cc"], "install Debian's gcc")
         # This builds the simulation, and shows whether the kernel allows it.

@@ -1,4 +1,4 @@
-"""Runs the first examples of the installed libraries on every version in runtimes.txt. Other tests use the newest."""
+"""Runs the first examples of the installed libraries on Node and on every Python in runtimes.txt."""
 
 import os
 import subprocess
@@ -19,19 +19,16 @@ def versions(name):
     return found
 
 
-@pytest.mark.parametrize("version", versions("nodejs"))
-def test_the_examples_of_the_package_and_the_guide_run_on_node(broker, programs, tmp_path, version):
-    node = RUNTIMES / f"nodejs-{version}/bin/node"
-    assert subprocess.check_output([node, "--version"], text=True).startswith(f"v{version}.")
+def test_the_examples_of_the_package_and_the_guide_run_on_node(broker, programs, tmp_path):
     (tmp_path / "node_modules").symlink_to((CLIENTS / "node_modules").resolve())
     (tmp_path / "package.json").write_text('{"type": "module"}')
     (tmp_path / "readme.js").write_text(blocks("tests/clients/node_modules/millpond/README.md", "js")[0])
-    readme = programs.start([node, "readme.js"], environment(broker))
+    readme = programs.start(["node", "readme.js"], environment(broker))
     assert (readme.wait(), readme.output, readme.log) == (0, "5\n", "")
 
     sources = [EXAMPLES / "typescript_tasks.ts", EXAMPLES / "typescript_signup.ts"]
     subprocess.run(["esbuild", *sources, f"--outdir={tmp_path}", "--log-level=warning"], check=True)
-    guide = programs.start([node, "typescript_signup.js"], environment(broker))
+    guide = programs.start(["node", "typescript_signup.js"], environment(broker))
     wait_until(lambda: guide.output or guide.process.poll() is not None, 60)
     assert (guide.stop(), guide.output) == (0, "welcoming ada@example.com in de\n")
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from harness import REPOSITORY, wait_until
+from harness import wait_until
 from http_support import Api
 from sdk_support import SCENARIOS, blocks, environment
 
@@ -21,8 +21,6 @@ WORKERS = {
     "in process": [sys.executable, "-c", IN_PROCESS],
     "gevent": [sys.executable, "-c", f"from gevent.monkey import patch_all; patch_all(); {IN_PROCESS}"],
     "typescript": ["node", SCENARIOS / "hangs.js"],
-    # In later versions, the error of an aborted `fetch` has no callers.
-    "node 22": [REPOSITORY / "target/clients/runtimes/nodejs-22/bin/node", SCENARIOS / "hangs.js"],
 }
 # Each task, with the calls in which it hangs, from the most recent.
 SYNC = {"blocks": ["wait_for_signal", "blocks"]}
@@ -108,11 +106,9 @@ def test_an_installed_application_also_comes_first_and_its_error_has_whole_lines
     run_python(programs, source)
 
 
-@pytest.mark.parametrize(
-    ("kind", "task", "call"), [("node 22", "fetches", "callService"), ("typescript", "spins", "spin")]
-)
-def test_a_node_job_shows_the_fetch_or_the_loop_in_which_it_timed_out(programs, broker, kind, task, call):
-    check_hangs(broker, start(programs, broker, kind), {task: [call, task]})
+@pytest.mark.parametrize(("task", "call"), [("fetches", "callService"), ("spins", "spin")])
+def test_a_node_job_shows_the_late_error_or_the_loop_in_which_it_timed_out(programs, broker, task, call):
+    check_hangs(broker, start(programs, broker, "typescript"), {task: [call, task]})
 
 
 @pytest.mark.parametrize("is_late", [True, False])

@@ -20,7 +20,12 @@ await once(silent, "listening");
 /** @param {AbortSignal} signal */
 async function callService(signal) {
   const { port } = /** @type {import("node:net").AddressInfo} */ (silent.address());
-  await fetch(`http://127.0.0.1:${port}`, { signal });
+  try {
+    await fetch(`http://127.0.0.1:${port}`, { signal });
+  } catch (cause) {
+    // The error of an aborted `fetch` has no callers.
+    throw new Error("the service has not responded", { cause });
+  }
 }
 
 /** @param {Job<unknown>} job */

@@ -13,7 +13,7 @@ const tsc = (...args) => execFileSync(process.execPath, [compiler, ...args], { s
 
 rmSync("dist", { recursive: true, force: true });
 tsc();
-tsc("--noCheck", "--module", "commonjs", "--moduleResolution", "node10", "--outDir", "dist/cjs");
+tsc("--noCheck", "--module", "commonjs", "--moduleResolution", "bundler", "--outDir", "dist/cjs");
 writeFileSync("dist/cjs/package.json", '{ "type": "commonjs" }\n');
 
 function writeConstant(module, name, value) {
@@ -29,7 +29,7 @@ const { outputFiles } = buildSync({
   // The thread evaluates this as a global script, whose top-level names would clash with Node's, such as `navigator`.
   format: "iife",
   platform: "node",
-  target: "node20",
+  target: "node26",
   write: false,
 });
 writeConstant("worker/supervisor-source", "SUPERVISOR_SOURCE", outputFiles[0].text);

@@ -223,7 +223,7 @@ function hasRoom(entries: [string, Data][]): boolean {
 }
 
 export function checkHeaderObject(headers: unknown): void {
-  if (Symbol.iterator in Object(headers)) {
+  if (Symbol.iterator in (Object(headers) as object)) {
     throw new TypeError("headers must be a plain object; convert them with Object.fromEntries");
   }
 }

@@ -74,7 +74,7 @@ export function listsOwnTimeout(given: OutageFor | undefined): boolean {
 
 /** An ordinary function has a prototype too, but that does not inherit an error's message. */
 function isClass(test: OutageTest): test is ErrorClass {
-  return "message" in Object(test.prototype) || /^class\b/.test(Function.prototype.toString.call(test));
+  return "message" in (Object(test.prototype) as object) || /^class\b/.test(Function.prototype.toString.call(test));
 }
 
 /** Returns an error, its causes and the members of its aggregates, nearest first. One that is left out hides its own. */

@@ -435,7 +435,7 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   /** Returns the handle of a job. A key names the last job of this task that had it, and another task's job is unknown. */
   handle(job: JobName): Handle<R> {
     const scope = { ...this.#scope, candidates: this.#client.clusters.candidates };
-    if (this.twins.length === 0 || "idempotencyKey" in Object(job)) return new Handle(scope, job);
+    if (this.twins.length === 0 || "idempotencyKey" in (Object(job) as object)) return new Handle(scope, job);
     // An ID names its queue.
     const subscribe = (home: Client, topic: string) => this.inQueue(topic).#place.create(home);
     return new Handle({ ...scope, topic: undefined, subscribe }, job);

@@ -136,7 +136,7 @@ export class Lanes {
 
 /** `instanceof` fails for Node's own errors under Jest, and an application's `fetch` may throw any value. */
 function isResponse(outcome: unknown): outcome is HttpResponse {
-  return "isMemberSlow" in Object(outcome);
+  return "isMemberSlow" in (Object(outcome) as object);
 }
 
 function fail(pending: Pending, reason: Error): void {

@@ -66,7 +66,7 @@ export class KeptSocket {
     this.#owner = owner;
     this.#socket = owner
       .dial(onread, () => this.#onReady(), timeoutMs)
-      .on("data", (bytes) => this.#onData(bytes))
+      .on("data", (bytes: Buffer) => this.#onData(bytes))
       .on("timeout", () => this.#onTick())
       .on("end", () => this.close(this.#parser.end()))
       .on("error", (error) => this.close(error))

@@ -97,8 +97,8 @@ export function describe(thrown: unknown): string {
 }
 
 /**
- * Returns the calls in which a handler's error arose after its timeout. A `fetch` that gets the job's signal records
- * them, but an error that is made in the abort itself has only the worker's.
+ * Returns the calls in which a handler's error arose after its timeout. An error that is made in the abort itself has
+ * only the worker's.
  */
 export function interruptedCalls(thrown: unknown): string | undefined {
   const calls = framesOf(thrown).join("\n");
@@ -136,7 +136,7 @@ function drainIn(thrown: unknown, depth = 0): Settlement | undefined {
 }
 
 function noteMistake(error: Error, reason: unknown, options: unknown, known: string[]): void {
-  const isMisplaced = !(reason instanceof Error) && known.some((name) => name in Object(reason));
+  const isMisplaced = !(reason instanceof Error) && known.some((name) => name in (Object(reason) as object));
   const value = isMisplaced
     ? `${error.name} ignores its options, because its first argument is the reason`
     : ignoredOptions(error.name, options, known);

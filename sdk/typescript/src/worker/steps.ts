@@ -51,7 +51,6 @@ const NAME_BYTES_MAX = 200;
 const [BATCH_BYTES_MAX, BATCH_NAMES_MAX] = [256 << 10, 100];
 const PLAIN = codecOf<unknown>(undefined);
 
-/** It is entered only by steps, because each storage in use slows every promise on Node 20. */
 const runningStep = new AsyncLocalStorage<{ steps: Steps; call: StepCall }>();
 
 /** @internal */
@@ -311,7 +310,7 @@ function wellFormed(json: string): string {
 
 function codecOfStep(options: StepOptions<unknown> | undefined): DataCodec<unknown> {
   if (options === undefined) return PLAIN;
-  if (typeof options === "function" || "~standard" in Object(options))
+  if (typeof options === "function" || "~standard" in (Object(options) as object))
     throw new TypeError("pass a step's schema as { schema }");
   checkSelection("step", options, ["schema"]);
   const codec = codecOf(options.schema);

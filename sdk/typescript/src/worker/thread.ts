@@ -74,7 +74,7 @@ export class SupervisorThread {
     const workerData = { servesMainThread: isMainThread };
     this.#thread = new Thread(SUPERVISOR_SOURCE, { eval: true, execArgv: [], env, workerData, name: "millpond" });
     this.#thread.on("message", (message: ToWorker) => this.#receive(message));
-    this.#thread.on("error", (error) => {
+    this.#thread.on("error", (error: Error) => {
       for (const worker of this.#workers.values()) worker.onFailure(error);
     });
   }

@@ -1,8 +1,8 @@
 // Chooses among the addresses of a host name.
 //
-// Node tries them in turn, and abandons each but the last after 250 or 500 ms, so it cannot reach a distant broker at
-// its first address. Here each gets longer. A silent address would then delay every connection, so once one has timed
-// out, the address that last worked goes first.
+// Node tries them in turn, and abandons each but the last after 500 ms, so it cannot reach a distant broker at its
+// first address. Here each gets longer. A silent address would then delay every connection, so once one has timed out,
+// the address that last worked goes first.
 
 import dns from "node:dns";
 import type { Socket, TcpSocketConnectOpts } from "node:net";
@@ -33,7 +33,7 @@ export class Addresses {
   readonly #lookup: NonNullable<Options["lookup"]> = (host, options, callback) => {
     const rank = ({ address }: dns.LookupAddress) => Number(address !== this.#lastWorking);
     dns.lookup(host, options, (error, found, family) => {
-      callback(error, Array.isArray(found) ? [...found].sort((a, b) => rank(a) - rank(b)) : found, family);
+      callback(error, Array.isArray(found) ? found.toSorted((a, b) => rank(a) - rank(b)) : found, family);
     });
   };
 }

@@ -84,7 +84,7 @@ export interface JobResult {
 const ACKED: JobResult = { settlement: ACK };
 const RESULT_WARNING_INTERVAL_MS = 60_000;
 
-/** It is entered only for a job that has a trace context, because each storage in use slows every promise on Node 20. */
+/** It is entered only for a job that has a trace context. */
 const jobTrace = new AsyncLocalStorage<TraceContext>();
 
 export function runningJobTrace(): TraceContext | undefined {

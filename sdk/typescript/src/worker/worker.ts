@@ -115,7 +115,7 @@ export function planWorker(
 
 /** Returns a worker that takes no messages. */
 export function idleWorker(onStop: () => void): ManagedWorker {
-  const done = deferred();
+  const done: PromiseWithResolvers<void> = Promise.withResolvers();
   const worker = {
     ready: Promise.resolve(),
     done: done.promise,
@@ -140,9 +140,9 @@ export class SupervisedWorker implements ManagedWorker, Attached {
   readonly #id = this.#supervisor.attach(this);
   /** Handlers see the `AsyncLocalStorage` of their own `work` call, not that of the thread's first worker. */
   readonly #scope = new AsyncResource("MillpondWorker");
-  readonly #ready = deferred();
-  readonly #done = deferred();
-  readonly #ended = deferred();
+  readonly #ready: PromiseWithResolvers<void> = Promise.withResolvers();
+  readonly #done: PromiseWithResolvers<void> = Promise.withResolvers();
+  readonly #ended: PromiseWithResolvers<void> = Promise.withResolvers();
   #running = new Map<number, RunningJob<unknown>>();
   /** The jobs whose outcome `onSettled` or the log has yet to get, and the hook's calls in progress. */
   #unsettled = new Map<number, RunningJob<unknown>>();
@@ -359,7 +359,7 @@ export class SupervisedWorker implements ManagedWorker, Attached {
   }
 
   async #awaitHookCalls(): Promise<void> {
-    const limit = deferred();
+    const limit: PromiseWithResolvers<void> = Promise.withResolvers();
     const timer = setTimeout(limit.resolve, HOOKS_WAIT_MS);
     await Promise.race([Promise.all(this.#hookCalls), limit.promise]);
     clearTimeout(timer);
@@ -391,11 +391,4 @@ export class SupervisedWorker implements ManagedWorker, Attached {
 
 function unanswered(): MillpondError {
   return new MillpondError("the job has ended before the broker responded to its save", { class: "ambiguous" });
-}
-
-function deferred(): { promise: Promise<void>; resolve: () => void; reject: (error: Error) => void } {
-  let resolve!: () => void;
-  let reject!: (error: Error) => void;
-  const promise = new Promise<void>((...callbacks) => ([resolve, reject] = callbacks));
-  return { promise, resolve, reject };
 }

@@ -108,7 +108,7 @@ def test_a_typescript_client_passes_the_type_checker_and_works(broker, project):
     (project / "package.json").write_text('{"type": "module"}')
     (project / "node_modules").symlink_to(CLIENTS / "node_modules")
     run(project, CLIENTS / "generators/node_modules/.bin/openapi-typescript", "openapi.json", "--output", "api.d.ts")
-    options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2023", "--types", "node"]
+    options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2025", "--types", "node"]
     run(project, "tsc", *options, "worker.ts")
     run(project, "node", "worker.js", broker.url)
 

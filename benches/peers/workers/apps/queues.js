@@ -92,7 +92,8 @@ async function nats(name, slots) {
     const connection = await connect({ servers, noRandomize: true, reconnectTimeWait: 100, maxReconnectAttempts: -1 });
     return { connection, manager: await jetstreamManager(connection, { checkAPI: false }) };
   };
-  let { connection, manager } = await connectTo(urls);
+  const first = await connectTo(urls);
+  let { manager } = first;
   await persist(() => manager.streams.add({ name, subjects: [name], num_replicas: urls.length, allow_atomic: true }));
   if (urls.length > 1) {
     // Any other member would forward each request, which takes another round trip. A name ends with the URL's index.
@@ -101,8 +102,8 @@ async function nats(name, slots) {
       if (!url) throw new Error("the stream has no leader");
       return url;
     });
-    await connection.close();
-    ({ connection, manager } = await connectTo([leader, ...urls.filter((url) => url !== leader)]));
+    await first.connection.close();
+    ({ manager } = await connectTo([leader, ...urls.filter((url) => url !== leader)]));
   }
   const stream = manager.jetstream();
   // Only a timeout tells a sender that the leader is gone. Under any other load, repeats would only add work.

@@ -4,6 +4,7 @@ The programs are the examples of its manual, and a few scenarios of documented b
 with the tests that start them. The release's other tests do not run, because they also pin what may change.
 """
 
+import json
 import os
 import shutil
 import subprocess
@@ -122,6 +123,10 @@ def test_the_released_programs_run_with_the_libraries(tests, table):
 def test_the_released_libraries_work_with_the_broker(tests, tmp_path):
     typescript, python = tmp_path / "sdk/typescript", tmp_path / "sdk/python/src"
     (typescript / "node_modules").symlink_to(REPOSITORY / "sdk/typescript/node_modules")
+    # The release was written for an older compiler and older types of Node, and has passed their checks.
+    config = json.loads((typescript / "tsconfig.json").read_text())
+    config["compilerOptions"] |= {"noCheck": True, "ignoreDeprecations": "6.0"}
+    (typescript / "tsconfig.json").write_text(json.dumps(config))
     run(typescript, "node", "build.js")
     (tests / "node_modules/millpond").unlink()
     shutil.copytree(typescript, tests / "node_modules/millpond", ignore=shutil.ignore_patterns("node_modules"))

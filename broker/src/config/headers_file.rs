@@ -48,5 +48,6 @@ fn parse(number: usize, line: &str) -> Option<HeaderLine> {
 }
 
 pub(super) fn header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
-    Some((name.trim().parse().ok()?, value.trim().parse().ok()?))
+    // As text, a value outside ASCII would be refused here, and the caller could not name the cause.
+    Some((name.trim().parse().ok()?, HeaderValue::from_bytes(value.trim().as_bytes()).ok()?))
 }

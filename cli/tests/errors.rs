@@ -14,6 +14,34 @@ use crate::common::{Broker, Run, Running, WAIT_MAX, millpond, run, serve_command
 use serde_json::{Value, json};
 
 #[test]
+fn a_misspelled_tz_refuses_only_the_times_that_depend_on_it() {
+    let broker = Broker::fresh();
+    broker.good("topic create orders");
+    broker.good("subscription create orders work");
+    let purge = |zone: &str, until: &str| {
+        let mut command =
+            broker.command(&format!("dead-letters purge orders work -o json --until {until}"));
+        command.env("TZ", zone);
+        run(command)
+    };
+    for until in ["2026-01-31T14:05", "14:05", "yesterday"] {
+        let refused = purge("Europe/Berln", until);
+        assert_eq!(refused.code, 2, "{refused:?}");
+        assert!(refused.err.contains("TZ names no known time zone"), "{refused:?}");
+    }
+    for (zone, until) in [
+        ("Europe/Berln", "2h"),
+        ("Europe/Berln", "14:05+01:00"),
+        ("Europe/Berlin", "14:05"),
+        ("CET-1", "14:05"),
+        ("", "14:05"),
+    ] {
+        let accepted = purge(zone, until);
+        assert_eq!(accepted.code, 0, "{zone}, {until}: {accepted:?}");
+    }
+}
+
+#[test]
 fn an_unknown_or_invalid_name_is_a_permanent_failure() {
     let broker = Broker::fresh();
     broker.good("topic create orders");

@@ -69,8 +69,10 @@ fn now() -> jiff::ZonedDateTime {
 }
 
 /// Returns this machine's time zone. A container may lack the zones' files, so `TZ` is first looked up in the built-in ones.
+/// If `TZ` names no zone, the result is the unknown zone, in which no time is read.
 fn local_zone() -> TimeZone {
-    let named = std::env::var("TZ").ok();
-    let named = named.and_then(|name| timestamp::time_zone(&name).ok());
-    named.unwrap_or_else(|| TimeZone::try_system().unwrap_or(TimeZone::UTC))
+    match std::env::var("TZ") {
+        Ok(name) => timestamp::time_zone(&name).unwrap_or_else(|_| TimeZone::system()),
+        Err(_) => TimeZone::try_system().unwrap_or(TimeZone::UTC),
+    }
 }

@@ -5,7 +5,7 @@
 use jiff::ZonedDateTime;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::fmt::temporal::Pieces;
-use jiff::tz::TimeZone;
+use jiff::tz::{AmbiguousOffset, TimeZone};
 use millpond_protocol::Timestamp;
 
 use super::duration;
@@ -64,12 +64,25 @@ fn parse_up_to(
         }
         Err(error) => return Err(error.to_string()),
     };
-    let time = zone.to_ambiguous_timestamp(local).unambiguous().map_err(|_| {
-        format!("a clock change skips or repeats {local}; add its offset, as in {local}+01:00")
-    })?;
-    u64::try_from(time.as_microsecond())
+    u64::try_from(in_zone(local, &zone)?.as_microsecond())
         .map(Timestamp)
         .map_err(|_| TimeError::BeforeEpoch(text.to_owned()).to_string())
+}
+
+fn in_zone(local: DateTime, zone: &TimeZone) -> Result<jiff::Timestamp, String> {
+    if zone.is_unknown() {
+        return Err("TZ names no known time zone; correct it, or add a zone to the time".to_owned());
+    }
+    match zone.to_ambiguous_timestamp(local).offset() {
+        AmbiguousOffset::Unambiguous { offset } => {
+            offset.to_timestamp(local).map_err(|error| error.to_string())
+        }
+        AmbiguousOffset::Gap { before, after } | AmbiguousOffset::Fold { before, after } => {
+            Err(format!(
+                "a clock change skips or repeats {local}; write {local}{before} or {local}{after}"
+            ))
+        }
+    }
 }
 
 /// Writes a time in a zone and, unless that is the same, in UTC, which the tables use.
@@ -229,6 +242,14 @@ mod tests {
     }
 
     #[test]
+    fn the_times_that_are_suggested_at_a_clock_change_are_valid() {
+        let now = berlin("2026-10-25T12:00:00Z");
+        let [first, second] = ["+02", "+01"]
+            .map(|offset| parse(&format!("2026-10-25T02:30:00{offset}"), &now).unwrap());
+        assert_eq!(second.ms_since(first), 3_600_000);
+    }
+
+    #[test]
     fn a_doubtful_time_is_refused() {
         let now = berlin("2026-10-25T12:00:00Z");
         for (text, advice) in [
@@ -241,7 +262,7 @@ mod tests {
             ("14:05 CST", "does not settle its offset"),
             ("9:00-10:00", "may be a range"),
             ("yesterday 2pm - 3pm", "may be a range"),
-            ("2:30", "a clock change"),
+            ("2:30", "write 2026-10-25T02:30:00+02 or 2026-10-25T02:30:00+01"),
             ("1960-01-01", "before 1970"),
         ] {
             let error = parse(text, &now).unwrap_err();

@@ -152,7 +152,6 @@ fn run(
     tally.into_inner().expect("the lock is not poisoned")
 }
 
-#[expect(clippy::print_stdout, reason = "a script parses the output")]
 impl Tally {
     fn print(&self, kind: &str) {
         println!("durability: damage_{kind} {}", self.count());

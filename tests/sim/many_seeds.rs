@@ -90,7 +90,6 @@ fn run_long(topology: Topology, has_volume: impl Fn(&Totals) -> bool + Sync) -> 
     totals
 }
 
-#[expect(clippy::print_stdout, reason = "shows the progress of long runs")]
 fn run_chosen(
     topology: Topology,
     first: u64,
@@ -138,7 +137,6 @@ fn run_chosen(
     totals.into_inner().expect("all threads have ended")
 }
 
-#[expect(clippy::print_stdout, reason = "prints figures for people and scripts")]
 impl Totals {
     pub fn worlds(&self) -> u64 {
         self.stats.counts.histories + self.failed.len() as u64

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, OptionFuture};
 use millpond_protocol::call::{ClusterView, HealthReport, Invitation, MemberView, Members};
 use millpond_protocol::{ErrorCode, WireError};
+use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
@@ -23,6 +24,15 @@ pub type Tunnel = Box<dyn Duplex>;
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// Encodes a message for another member: its length (u32, little-endian), and then postcard.
+pub fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut framed = vec![0; 4];
+    postcard::to_extend(message, &mut framed).map_err(io::Error::other)?;
+    let length = u32::try_from(framed.len() - 4).map_err(io::Error::other)?;
+    framed[..4].copy_from_slice(&length.to_le_bytes());
+    Ok(framed)
+}
 
 /// The member that serves.
 pub enum Leader {

@@ -25,6 +25,7 @@ use super::credentials::{self, ANY_MEMBER, Authority};
 use super::messages::{Reply, Request};
 use super::names::{Lookup, Names};
 use super::version::{self, Greeting};
+use crate::service::cluster::frame;
 use crate::shard::member::MemberId;
 use crate::status::packet_loss::PacketCounts;
 
@@ -295,10 +296,7 @@ pub async fn write_message(
     message: &impl Serialize,
     payloads: &[Bytes],
 ) -> io::Result<()> {
-    let mut framed = vec![0; 4];
-    postcard::to_extend(&(GROUP, message), &mut framed).map_err(io::Error::other)?;
-    let length = u32::try_from(framed.len() - 4).map_err(io::Error::other)?;
-    framed[..4].copy_from_slice(&length.to_le_bytes());
+    let framed = frame(&(GROUP, message))?;
     let mut chunks = [&[framed.into()], payloads].concat();
     Ok(send.write_all_chunks(&mut chunks).await?)
 }

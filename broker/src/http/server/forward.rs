@@ -44,7 +44,7 @@ use super::{ApiServer, body, request};
 use crate::http::permits::RequestPermits;
 use crate::http::{ApiState, native, sqs};
 use crate::resources::memory::{STREAM_BYTES, Share, charged};
-use crate::service::cluster::{Leader, Tunnel};
+use crate::service::cluster::{Leader, Tunnel, frame};
 
 /// How long a request waits for a leader that accepts it.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -228,7 +228,7 @@ async fn exchange(
     Outgoing { parts, body, permits, share, leases }: Outgoing<'_>,
     may_be_applied: &mut bool,
 ) -> io::Result<Option<Response<Bytes>>> {
-    let head = encode(&ForwardedRequest {
+    let head = frame(&ForwardedRequest {
         method: parts.method.to_string(),
         uri: parts.uri.to_string(),
         headers: list_headers(&parts.headers),
@@ -295,7 +295,7 @@ async fn read_reply_to_take(server: &ApiServer, tunnel: &mut Tunnel) -> io::Resu
 pub(super) async fn serve(server: Arc<ApiServer>, mut tunnel: Tunnel) {
     let served = async {
         let Some(response) = respond(&server, &mut tunnel).await? else {
-            return write(&mut tunnel, &encode(&Reply::NotLeader)?).await;
+            return write(&mut tunnel, &frame(&Reply::NotLeader)?).await;
         };
         let (head, body) = response.into_parts();
         let reply = Reply::Response {
@@ -303,7 +303,7 @@ pub(super) async fn serve(server: Arc<ApiServer>, mut tunnel: Tunnel) {
             headers: list_headers(&head.headers),
             body_bytes: body.len(),
         };
-        write(&mut tunnel, &encode(&reply)?).await?;
+        write(&mut tunnel, &frame(&reply)?).await?;
         // `END_WAIT` may have crossed the reply.
         if body.len() > INLINE_BYTES_MAX && read(&mut tunnel, 1).await?[0] == END_WAIT {
             read(&mut tunnel, 1).await?;
@@ -367,7 +367,7 @@ async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<R
         Err(error) => return Ok(Some(request::refuse(api, &parts, error.into()).await)),
     };
     if body_bytes > INLINE_BYTES_MAX {
-        write(tunnel, &encode(&Reply::SendBody)?).await?;
+        write(tunnel, &frame(&Reply::SendBody)?).await?;
         body = read(tunnel, body_bytes).await?;
     }
     drop(forwarded.headers);
@@ -399,14 +399,6 @@ fn list_headers(headers: &HeaderMap) -> Headers {
     pairs
         .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
         .collect()
-}
-
-fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut framed = vec![0; 4];
-    postcard::to_extend(message, &mut framed).map_err(io::Error::other)?;
-    let length = u32::try_from(framed.len() - 4).map_err(io::Error::other)?;
-    framed[..4].copy_from_slice(&length.to_le_bytes());
-    Ok(framed)
 }
 
 /// Waits for a message without a time limit, and reads it.

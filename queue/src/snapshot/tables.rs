@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::queue::Queue;
 use crate::snapshot::RestoreError;
+use crate::snapshot::read::decode;
 use crate::table::{AnyTable, Descriptor, PageSource, TableId, is_descriptor, is_page};
 
 /// The figures of all tables together.
@@ -137,8 +138,7 @@ impl Queue {
         const INVALID: RestoreError = RestoreError::Contradiction("a table is invalid");
         let mut pages = BTreeSet::new();
         for (&chunk, bytes) in chunks.iter().filter(|(id, _)| is_descriptor(**id)) {
-            let descriptor: Descriptor =
-                postcard::from_bytes_exact(bytes).map_err(|_| RestoreError::Chunk { chunk })?;
+            let descriptor: Descriptor = decode(chunk, bytes)?;
             if !descriptor.page_ids().all(|page| pages.insert(page)) {
                 return Err(INVALID);
             }

@@ -56,7 +56,7 @@ pub type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 impl AuthorityPem {
     /// Generates the authority of a new cluster. It is valid from 1975 to 4096.
     pub fn generate() -> io::Result<Self> {
-        let key = KeyPair::generate().map_err(io::Error::other)?;
+        let key = tls::new_key().map_err(io::Error::other)?;
         let certificate = authority_params().self_signed(&key).map_err(io::Error::other)?;
         Ok(Self { certificate: certificate.pem().into(), key: key.serialize_pem().into() })
     }
@@ -120,7 +120,7 @@ impl Authority {
                 authority_params(),
                 KeyPair::from_pem(&String::from_utf8_lossy(&self.pem.key))?,
             );
-            let key = KeyPair::generate()?;
+            let key = tls::new_key()?;
             let names = [server_name(id), ANY_MEMBER.to_owned(), BOTH_WAYS.to_owned()];
             let params = CertificateParams::new(names)?;
             let certificate = params.signed_by(&key, &issuer)?;

@@ -27,7 +27,7 @@ use millpond_net::crypto::ring_provider;
 use millpond_protocol::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;
@@ -290,12 +290,16 @@ fn set_validity(params: &mut CertificateParams, now: Duration, valid_for: Durati
     params.not_after = at(now + valid_for).into();
 }
 
+/// Generates the key of a certificate. With rcgen's default curve, P-384, a handshake takes many times as long.
+pub(crate) fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
 fn key_or_new(path: &Path) -> Result<KeyPair, StartError> {
     if let Some(key) = read_key(path)? {
         return Ok(key);
     }
-    let key = KeyPair::generate()
-        .map_err(|error| StartError::NoRandomness { problem: error.to_string() })?;
+    let key = new_key().map_err(|error| StartError::NoRandomness { problem: error.to_string() })?;
     replace(path, key.serialize_pem().as_bytes(), Readers::Owner)
         .map_err(|error| StartError::io("write", path, error))?;
     Ok(key)
@@ -360,6 +364,16 @@ mod tests {
         for key in ["ca.key", "server.key"] {
             let meta = directory(data.path()).join(key).metadata().unwrap();
             assert_eq!(meta.permissions().mode() & 0o777, 0o600, "{key}");
+        }
+    }
+
+    #[test]
+    fn generated_keys_use_the_curve_with_fast_handshakes() {
+        let data = tempfile::tempdir().unwrap();
+        server_config(&config(data.path()), NOW_US).unwrap();
+        for name in ["ca.key", "server.key"] {
+            let key = read_key(&directory(data.path()).join(name)).unwrap().unwrap();
+            assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256, "{name}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Mutation tests of the simulator. Each bug that the `planted` feature can inject must be reported as a violation of
+//! Mutation tests of the simulator. Each bug that `--cfg planted` can inject must be reported as a violation of
 //! the expected invariant, in a world that passes without it.
 //!
 //! Searching for a world that shows each bug takes minutes, so those in `catching_seeds.txt` are tried first. A change to the
@@ -232,7 +232,6 @@ fn cases() -> impl Iterator<Item = Case> {
     }))
 }
 
-#[expect(clippy::print_stdout, reason = "prints figures for people and scripts")]
 impl Case {
     /// Tries the recorded worlds, and then searches for others.
     fn is_caught(&self) -> bool {
@@ -304,7 +303,6 @@ fn record_seeds(bug: Bug, seeds: &BTreeSet<u64>) {
     std::fs::write(SEEDS_FILE, lines.join("\n") + "\n").expect("the file can be written");
 }
 
-#[expect(clippy::print_stdout, reason = "prints figures for people and scripts")]
 fn assert_caught(cases: &[Case]) {
     let missed = Vec::from_iter(cases.iter().filter(|case| !case.is_caught()).map(|case| case.bug));
     println!("durability: planted_bugs {}", cases.len());

@@ -46,7 +46,7 @@
 //! # Running and replaying
 //!
 //! `cargo test --test sim` runs 50 seeds with a single broker and 10 with a cluster. `.ci/simulate` runs many more,
-//! and also checks that the oracle catches each bug of the `planted` feature. A failing seed is shrunk, and the command
+//! and also checks that the oracle catches each bug of `--cfg planted`. A failing seed is shrunk, and the command
 //! that replays it is printed:
 //!
 //! ```text
@@ -82,7 +82,7 @@ mod edits;
 mod explain;
 mod flow;
 mod ids;
-#[cfg(feature = "planted")]
+#[cfg(planted)]
 mod injected_bugs;
 mod lanes;
 mod ledger;

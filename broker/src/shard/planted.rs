@@ -1,7 +1,7 @@
 //! Injected bugs of the shard. The simulator must catch each one through the invariant that it breaks.
 //!
-//! Without the `planted` feature, which no release enables, `is` returns a constant `false` and the bugs are compiled
-//! out. With the feature, one bug is selected at run time for the whole process.
+//! Without `--cfg planted`, which no release has, `is` returns a constant `false` and the bugs are compiled
+//! out. With it, one bug is selected at run time for the whole process.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
@@ -27,22 +27,22 @@ pub enum Bug {
     HintIgnoresInFlight,
 }
 
-#[cfg(feature = "planted")]
+#[cfg(planted)]
 static CHOSEN: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(u8::MAX);
 
 /// Selects the active bug, or none.
-#[cfg(feature = "planted")]
+#[cfg(planted)]
 pub fn choose(bug: Option<Bug>) {
     let bug = bug.map_or(u8::MAX, |bug| bug as u8);
     CHOSEN.store(bug, std::sync::atomic::Ordering::SeqCst);
 }
 
-#[cfg(feature = "planted")]
+#[cfg(planted)]
 pub(crate) fn is(bug: Bug) -> bool {
     CHOSEN.load(std::sync::atomic::Ordering::Relaxed) == bug as u8
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(planted))]
 pub(crate) const fn is(_: Bug) -> bool {
     false
 }

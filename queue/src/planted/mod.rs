@@ -1,6 +1,6 @@
 //! Injected bugs, with which the simulator proves that its invariant checks catch real faults.
 //!
-//! Release builds never enable the `planted` feature. Without it, `is` is a constant `false` and the bugs are compiled
+//! Release builds never have `--cfg planted`. Without it, `is` is a constant `false` and the bugs are compiled
 //! out. With it, one bug at a time is selected at run time for the whole process.
 
 pub(crate) mod tasks;
@@ -95,22 +95,22 @@ pub enum Bug {
     KeyLimitOffByOne,
 }
 
-#[cfg(feature = "planted")]
+#[cfg(planted)]
 static CHOSEN: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(u8::MAX);
 
 /// Selects the bug to inject from now on, or none.
-#[cfg(feature = "planted")]
+#[cfg(planted)]
 pub fn choose(bug: Option<Bug>) {
     let bug = bug.map_or(u8::MAX, |bug| bug as u8);
     CHOSEN.store(bug, std::sync::atomic::Ordering::SeqCst);
 }
 
-#[cfg(feature = "planted")]
+#[cfg(planted)]
 pub(crate) fn is(bug: Bug) -> bool {
     CHOSEN.load(std::sync::atomic::Ordering::Relaxed) == bug as u8
 }
 
-#[cfg(not(feature = "planted"))]
+#[cfg(not(planted))]
 pub(crate) const fn is(_: Bug) -> bool {
     false
 }

@@ -59,13 +59,13 @@ static CHOSEN: AtomicU8 = AtomicU8::new(u8::MAX);
 
 impl TaskBug {
     /// Selects the bug to inject from now on, or none.
-    #[cfg(feature = "planted")]
+    #[cfg(planted)]
     pub fn choose(bug: Option<Self>) {
         CHOSEN.store(bug.map_or(u8::MAX, |bug| bug as u8), Ordering::SeqCst);
     }
 
     #[inline]
     pub(crate) fn is_injected(self) -> bool {
-        cfg!(feature = "planted") && CHOSEN.load(Ordering::Relaxed) == self as u8
+        cfg!(planted) && CHOSEN.load(Ordering::Relaxed) == self as u8
     }
 }

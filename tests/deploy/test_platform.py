@@ -38,7 +38,8 @@ def test_the_readmes_task_survives_a_redeployment_with_two_variables(platform, p
         return run(os.environ["MILLPOND_BINARY"], *words, env=public, cwd=tmp_path)
 
     def start_worker(env):
-        programs.start("worker", [sys.executable, "-m", "millpond", "work", "shop:app"], env=env, cwd=tmp_path)
+        command = ["sh", "-c", 'exec "$0" -m millpond work shop:app >>charges', sys.executable]
+        programs.start("worker", command, env=env, cwd=tmp_path)
 
     platform.deploy(10000, variables)
     process = Path(f"/proc/{programs.pid('broker')}/status").read_text()
@@ -62,7 +63,8 @@ def test_the_readmes_task_survives_a_redeployment_with_two_variables(platform, p
     platform.deploy(8080, variables)
     (tmp_path / "bank-is-down").unlink()
     start_worker(LIBRARY | {"MILLPOND_URL": f"http://{token}@[{PRIVATE}]:8080"})
-    wait_until(lambda: all(f"charging order {order}" in programs.log("worker") for order in (7, 8)), 120)
+    # The two handlers run at once, so their words may be mixed.
+    wait_until(lambda: sorted(filter(str.isdigit, (tmp_path / "charges").read_text())) == ["7", "8"], 120)
 
     state = json.loads(millpond("status", "--output=json"))
     assert state["ready"] and state["disk"]["free"] > 500 * 10**6

@@ -1,4 +1,4 @@
-//! Runs many seeds on all cores: a few in `.ci/randomized`, hundreds in `.ci/run`, and 100,000 or more in `.ci/soak`.
+//! Runs many seeds on all cores: a few in `.ci/randomized`, a hundred in `.ci/run`, and 100,000 or more in `.ci/soak`.
 //!
 //! The seeds are consecutive from a fixed first one, so a failure reproduces on every machine. Only a soak run is
 //! limited by time instead of by count.
@@ -29,6 +29,10 @@ const CLUSTER_WORLDS: u64 = 10;
 const HISTORIES_PER_CLUSTER_WORLD: u64 = 5;
 /// A long run goes on in chosen worlds until every rare event has happened, but only up to this many.
 const SEARCHED_WORLDS_MAX: u64 = 2_000;
+/// Seeds that have shown rare events. A long run begins with them, and prints the seeds for a new list. An outdated
+/// list costs only time.
+const RARE_SINGLE_SEEDS: &[u64] = &[152, 219, 313, 497, 528, 628];
+const RARE_CLUSTER_SEEDS: &[u64] = &[20, 22, 25, 30, 51, 62, 76, 88, 95, 155, 274];
 /// The long run stops after this many failures.
 const FAILURES_MAX: usize = 5;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
@@ -39,6 +43,8 @@ pub struct Totals {
     topology: Topology,
     pub stats: Stats,
     pub failed: Vec<(u64, Failure)>,
+    /// The seeds that were the first to show an event.
+    first_showings: Vec<u64>,
 }
 
 /// A condition on the plan of a world.
@@ -70,10 +76,10 @@ pub fn run_many(
     is_wanted: Wanted,
     is_enough: impl Fn(&Totals) -> bool + Sync,
 ) -> Totals {
-    run_chosen(topology, first, |plan, _| is_wanted(plan), is_enough)
+    run_chosen(topology, first.., |plan, _| is_wanted(plan), is_enough)
 }
 
-/// Runs every seed from `MILLPOND_SIM_FIRST` until `has_volume` returns true, and then only the worlds that can show
+/// Runs the rare seeds, and every seed from `MILLPOND_SIM_FIRST` until `has_volume` returns true, and then only the worlds that can show
 /// an event which has not happened yet. Panics if a world fails, or if an event never happens.
 fn run_long(topology: Topology, has_volume: impl Fn(&Totals) -> bool + Sync) -> Totals {
     let first = env_number("MILLPOND_SIM_FIRST").unwrap_or(0);
@@ -81,10 +87,16 @@ fn run_long(topology: Topology, has_volume: impl Fn(&Totals) -> bool + Sync) -> 
         let missing = totals.stats.missing(topology);
         !has_volume(totals) || missing.iter().any(|counter| worlds_with(counter)(plan))
     };
-    let totals = run_chosen(topology, first, is_wanted, |totals| {
+    let rare = match topology {
+        Topology::Single => RARE_SINGLE_SEEDS,
+        Topology::Cluster => RARE_CLUSTER_SEEDS,
+    };
+    let seeds = rare.iter().copied().chain((first..).filter(|seed| !rare.contains(seed)));
+    let totals = run_chosen(topology, seeds, is_wanted, |totals| {
         (has_volume(totals) && !totals.awaits_a_rare_event()) || totals.failed.len() >= FAILURES_MAX
     });
     totals.print();
+    println!("these seeds were the first to show an event: {:?}", totals.first_showings);
     totals.assert_no_failures();
     totals.assert_everything_happened();
     totals
@@ -92,12 +104,12 @@ fn run_long(topology: Topology, has_volume: impl Fn(&Totals) -> bool + Sync) -> 
 
 fn run_chosen(
     topology: Topology,
-    first: u64,
+    seeds: impl Iterator<Item = u64> + Send,
     is_wanted: impl Fn(&Plan, &Totals) -> bool + Sync,
     is_enough: impl Fn(&Totals) -> bool + Sync,
 ) -> Totals {
     let totals = Mutex::new(Totals { topology, ..Totals::default() });
-    let next = AtomicU64::new(first);
+    let seeds = Mutex::new(seeds);
     let start = Instant::now();
     let reported = AtomicU64::new(0);
     let lock = || {
@@ -106,14 +118,15 @@ fn run_chosen(
     };
     let work = || {
         while !is_enough(&lock()) {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
+            let next = seeds.lock().expect("no iterator of seeds panics").next();
+            let seed = next.expect("the seeds never end");
             if !is_wanted(&Plan::draw(&mut Rng::new(seed), topology), &lock()) {
                 continue;
             }
             let result = run(seed, Options { topology, ..Options::default() });
             let mut totals = lock();
             match result {
-                Ok(stats) => totals.stats += stats,
+                Ok(stats) => totals.add(seed, stats),
                 Err(failure) => totals.failed.push((seed, failure)),
             }
             let seconds = start.elapsed().as_secs();
@@ -140,6 +153,14 @@ fn run_chosen(
 impl Totals {
     pub fn worlds(&self) -> u64 {
         self.stats.counts.histories + self.failed.len() as u64
+    }
+
+    fn add(&mut self, seed: u64, stats: Stats) {
+        let missing = self.stats.missing(self.topology).len();
+        self.stats += stats;
+        if self.stats.missing(self.topology).len() < missing {
+            self.first_showings.push(seed);
+        }
     }
 
     /// Panics if any seed failed, after shrinking the first failures and printing the commands that replay them.

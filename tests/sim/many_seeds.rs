@@ -219,7 +219,8 @@ fn worlds_break_no_invariant() {
 #[test]
 #[ignore = "takes minutes on all cores; .ci/simulate runs it"]
 fn many_histories_break_no_invariant() {
-    let histories = env_number("MILLPOND_SIM_HISTORIES").unwrap_or(HISTORIES);
+    let histories =
+        env_number("MILLPOND_SIM_HISTORIES").unwrap_or(HISTORIES) + RARE_SINGLE_SEEDS.len() as u64;
     let recoveries = histories * RECOVERIES_PER_HISTORY;
     let start = Instant::now();
     let soak = env_number("MILLPOND_SIM_SECONDS").map(Duration::from_secs);
@@ -260,8 +261,8 @@ fn cluster_worlds_break_no_invariant() {
 #[test]
 #[ignore = "takes minutes on all cores; .ci/simulate runs it"]
 fn many_cluster_histories_break_no_invariant() {
-    let worlds =
-        env_number("MILLPOND_SIM_HISTORIES").unwrap_or(HISTORIES) / HISTORIES_PER_CLUSTER_WORLD;
+    let histories = env_number("MILLPOND_SIM_HISTORIES").unwrap_or(HISTORIES);
+    let worlds = histories / HISTORIES_PER_CLUSTER_WORLD + RARE_CLUSTER_SEEDS.len() as u64;
     let start = Instant::now();
     let soak = env_number("MILLPOND_SIM_SECONDS").map(Duration::from_secs);
     run_long(Topology::Cluster, |totals| {

@@ -29,10 +29,6 @@ const CLUSTER_WORLDS: u64 = 10;
 const HISTORIES_PER_CLUSTER_WORLD: u64 = 5;
 /// A long run goes on in chosen worlds until every rare event has happened, but only up to this many.
 const SEARCHED_WORLDS_MAX: u64 = 2_000;
-/// Seeds that have shown rare events. A long run begins with them, and prints the seeds for a new list. An outdated
-/// list costs only time.
-const RARE_SINGLE_SEEDS: &[u64] = &[152, 219, 313, 497, 528, 628];
-const RARE_CLUSTER_SEEDS: &[u64] = &[20, 22, 25, 30, 51, 62, 76, 88, 95, 155, 274];
 /// The long run stops after this many failures.
 const FAILURES_MAX: usize = 5;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
@@ -69,6 +65,15 @@ fn worlds_with(counter: &str) -> Wanted {
     }
 }
 
+/// Returns seeds that have shown rare events. A long run begins with them, and prints the seeds for a new list. An
+/// outdated list costs only time.
+fn rare_seeds(topology: Topology) -> &'static [u64] {
+    match topology {
+        Topology::Single => &[152, 219, 313, 497, 528, 628],
+        Topology::Cluster => &[20, 22, 25, 30, 51, 62, 76, 88, 95, 155, 274],
+    }
+}
+
 /// Runs the wanted seeds from `first` on all cores until `is_enough` returns true.
 pub fn run_many(
     topology: Topology,
@@ -87,10 +92,7 @@ fn run_long(topology: Topology, has_volume: impl Fn(&Totals) -> bool + Sync) -> 
         let missing = totals.stats.missing(topology);
         !has_volume(totals) || missing.iter().any(|counter| worlds_with(counter)(plan))
     };
-    let rare = match topology {
-        Topology::Single => RARE_SINGLE_SEEDS,
-        Topology::Cluster => RARE_CLUSTER_SEEDS,
-    };
+    let rare = rare_seeds(topology);
     let seeds = rare.iter().copied().chain((first..).filter(|seed| !rare.contains(seed)));
     let totals = run_chosen(topology, seeds, is_wanted, |totals| {
         (has_volume(totals) && !totals.awaits_a_rare_event()) || totals.failed.len() >= FAILURES_MAX
@@ -219,8 +221,8 @@ fn worlds_break_no_invariant() {
 #[test]
 #[ignore = "takes minutes on all cores; .ci/simulate runs it"]
 fn many_histories_break_no_invariant() {
-    let histories =
-        env_number("MILLPOND_SIM_HISTORIES").unwrap_or(HISTORIES) + RARE_SINGLE_SEEDS.len() as u64;
+    let rare = rare_seeds(Topology::Single).len() as u64;
+    let histories = env_number("MILLPOND_SIM_HISTORIES").unwrap_or(HISTORIES) + rare;
     let recoveries = histories * RECOVERIES_PER_HISTORY;
     let start = Instant::now();
     let soak = env_number("MILLPOND_SIM_SECONDS").map(Duration::from_secs);
@@ -262,7 +264,8 @@ fn cluster_worlds_break_no_invariant() {
 #[ignore = "takes minutes on all cores; .ci/simulate runs it"]
 fn many_cluster_histories_break_no_invariant() {
     let histories = env_number("MILLPOND_SIM_HISTORIES").unwrap_or(HISTORIES);
-    let worlds = histories / HISTORIES_PER_CLUSTER_WORLD + RARE_CLUSTER_SEEDS.len() as u64;
+    let worlds =
+        histories / HISTORIES_PER_CLUSTER_WORLD + rare_seeds(Topology::Cluster).len() as u64;
     let start = Instant::now();
     let soak = env_number("MILLPOND_SIM_SECONDS").map(Duration::from_secs);
     run_long(Topology::Cluster, |totals| {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use millpond_parse::{duration, size};
-use millpond_protocol::control::{DeadReason, StatusView, SubscriptionView, TopicView};
+use millpond_protocol::control::{StatusView, SubscriptionView, TopicView};
 use millpond_protocol::{
     ErrorCode, Offset, SubscriptionConfig, SubscriptionId, Timestamp, TopicConfig, TopicId,
 };
@@ -151,12 +151,8 @@ async fn scrape_empty_broker() -> String {
 /// Returns the metrics that need topics, subscriptions, traffic or a cluster, and those that a slow scrape would omit.
 fn metrics_of_a_busy_broker() -> String {
     let status = status();
-    let mut counters = Counters::default();
-    counters.dead.insert(DeadReason::Rejected, 1);
-    counters.leases_lost.insert("seek", 1);
-
     let mut samples = metrics::of_status(&status);
-    samples.extend(metrics::of_counters(&counters));
+    samples.extend(metrics::of_counters(&Counters::default()));
     samples.extend(metrics::of_log_space(&Default::default()));
     samples.extend(metrics::of_erasure(0, 0));
     samples.extend([metrics::of_topics(1), metrics::of_clock(0)]);

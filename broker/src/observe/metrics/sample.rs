@@ -4,10 +4,11 @@
 //! The number of series is bounded by those sources: a status lists a limited number of topics and subscriptions, and
 //! the queue counts a limited number of error codes.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use millpond_protocol::control::{StatusView, SubscriptionView, TopicView};
-use millpond_queue::{Counters, LATE_BUCKETS_MS};
+use millpond_protocol::control::{DeadReason, LostReason, StatusView, SubscriptionView, TopicView};
+use millpond_queue::{Counters, FailureKind, LATE_BUCKETS_MS};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -273,15 +274,20 @@ pub fn of_counters(counters: &Counters) -> Vec<Sample> {
             .with("code", code.to_string())
     };
     out.push(attempt("ack", 0, counters.acked));
-    for ((kind, code), count) in &counters.failures {
-        out.push(attempt(kind.as_str(), *code, *count));
+    // A series that starts above zero would hide its first event from `rate`.
+    let mut failures = BTreeMap::from(FailureKind::ALL.map(|kind| ((kind, 0), 0)));
+    failures.extend(&counters.failures);
+    for ((kind, code), count) in failures {
+        out.push(attempt(kind.as_str(), code, count));
     }
-    for (reason, count) in &counters.dead {
-        let sample = c("dead", "Messages that became dead letters, by reason", *count);
+    for reason in DeadReason::ALL {
+        let count = counters.dead.get(&reason).copied().unwrap_or(0);
+        let sample = c("dead", "Messages that became dead letters, by reason", count);
         out.push(sample.with("reason", reason.as_str()));
     }
-    for (reason, count) in &counters.leases_lost {
-        out.push(c("leases_lost", "Leases lost, by reason", *count).with("reason", *reason));
+    for reason in LostReason::ALL {
+        let count = counters.leases_lost.get(&reason).copied().unwrap_or(0);
+        out.push(c("leases_lost", "Leases lost, by reason", count).with("reason", reason.as_str()));
     }
     out.push(lateness(counters));
     out
@@ -351,9 +357,7 @@ pub fn of_disk(disk: &DiskMonitor) -> Vec<Sample> {
 
 #[cfg(test)]
 mod tests {
-    use millpond_protocol::control::DeadReason;
     use millpond_protocol::{Offset, SubscriptionConfig, SubscriptionId};
-    use millpond_queue::FailureKind;
 
     use super::super::BrokerMetrics;
     use super::*;
@@ -382,7 +386,7 @@ mod tests {
             Counters { acked: 4, redelivery_late_us: 2_500_000, ..Counters::default() };
         counters.failures.insert((FailureKind::Nack, 17), 3);
         counters.dead.insert(DeadReason::MaxAttempts, 1);
-        counters.leases_lost.insert("seek", 2);
+        counters.leases_lost.insert(LostReason::Seek, 2);
         counters.redelivery_late[0] = 5;
         counters.redelivery_late[8] = 1;
         let text = BrokerMetrics::new().encode(of_counters(&counters));
@@ -395,6 +399,18 @@ mod tests {
             "millpond_redelivery_late_seconds_bucket{le=\"0.001\"} 5",
             "millpond_redelivery_late_seconds_bucket{le=\"1.0\"} 5",
             "millpond_redelivery_late_seconds_bucket{le=\"+Inf\"} 6",
+        ] {
+            assert!(has(&text, line), "{line}\n{text}");
+        }
+    }
+
+    #[test]
+    fn an_outcome_is_reported_before_it_first_happens() {
+        let text = BrokerMetrics::new().encode(of_counters(&Counters::default()));
+        for line in [
+            "millpond_attempts_total{outcome=\"session_lost\",code=\"0\"} 0",
+            "millpond_dead_total{reason=\"max_attempts\"} 0",
+            "millpond_leases_lost_total{reason=\"lease_expired\"} 0",
         ] {
             assert!(has(&text, line), "{line}\n{text}");
         }

@@ -54,6 +54,10 @@ pub enum FailureKind {
 }
 
 impl FailureKind {
+    /// Every kind.
+    pub const ALL: [Self; 4] =
+        [Self::Nack, Self::Reject, Self::ProcessingTimeout, Self::SessionLost];
+
     /// Returns the name used in headers, JSON and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {

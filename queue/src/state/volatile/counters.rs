@@ -30,8 +30,7 @@ pub struct Counters {
     /// counted under `u32::MAX`.
     pub failures: BTreeMap<(FailureKind, u32), u64>,
     pub dead: BTreeMap<DeadReason, u64>,
-    /// Lost leases, by the name of their reason.
-    pub leases_lost: BTreeMap<&'static str, u64>,
+    pub leases_lost: BTreeMap<LostReason, u64>,
     pub redriven: u64,
     pub purged: u64,
     /// Messages that were in log entries accepted as lost.
@@ -76,16 +75,6 @@ impl Counters {
     }
 
     pub(crate) fn lost(&mut self, reason: LostReason, count: u64) {
-        let reason = match reason {
-            LostReason::LeaseExpired => "lease_expired",
-            LostReason::ProcessingTimeout => "processing_timeout",
-            LostReason::HoldMax => "hold_max",
-            LostReason::Seek => "seek",
-            LostReason::Purged => "purged",
-            LostReason::Deleted => "deleted",
-            LostReason::Expired => "expired",
-            LostReason::Draining => "draining",
-        };
         *self.leases_lost.entry(reason).or_default() += count;
     }
 

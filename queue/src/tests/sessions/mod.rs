@@ -511,7 +511,7 @@ fn a_start_report_for_another_sessions_lease_is_ignored() {
         rig.run_for(25_000);
         rig.queue.renew(SessionId(2), rig.now);
     }
-    assert_eq!(rig.queue.counters().leases_lost.get("hold_max"), Some(&7));
+    assert_eq!(rig.queue.counters().leases_lost.get(&LostReason::HoldMax), Some(&7));
 }
 
 #[test]

@@ -303,11 +303,10 @@ pub enum ConsumerNotice {
 }
 
 /// Why a lease ended before the consumer settled it.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LostReason {
     /// The session was not renewed within `lease_ms`.
-    /// The message expired.
     LeaseExpired,
     /// The handler ran longer than `processing_timeout_ms`.
     ProcessingTimeout,
@@ -319,9 +318,39 @@ pub enum LostReason {
     Purged,
     /// The subscription or topic was deleted.
     Deleted,
+    /// The message expired.
     Expired,
     /// The broker is shutting down.
     Draining,
+}
+
+impl LostReason {
+    /// Every reason.
+    pub const ALL: [Self; 8] = [
+        Self::LeaseExpired,
+        Self::ProcessingTimeout,
+        Self::HoldMax,
+        Self::Seek,
+        Self::Purged,
+        Self::Deleted,
+        Self::Expired,
+        Self::Draining,
+    ];
+
+    /// Returns the name used in JSON and metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::LeaseExpired => "lease_expired",
+            Self::ProcessingTimeout => "processing_timeout",
+            Self::HoldMax => "hold_max",
+            Self::Seek => "seek",
+            Self::Purged => "purged",
+            Self::Deleted => "deleted",
+            Self::Expired => "expired",
+            Self::Draining => "draining",
+        }
+    }
 }
 
 #[cfg(test)]

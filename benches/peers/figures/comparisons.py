@@ -191,7 +191,7 @@ def gaps(report: Any, peers: Iterable[str], subject: str) -> list[str]:
     for peer in peers:
         name, rows = SERVERS[peer].replace(" {}", ""), [row for row in report["results"] if row["server"] == peer]
         if not rows:
-            sentences.append(f"{name} was not measured as {subject} on the fast disk.")
+            sentences.append(f"This run did not measure {name} as {subject} on the fast disk.")
         elif failed := sum(len(row["failures"]) for row in rows):
             sentences.append(f"As {subject} on the fast disk, {name} failed in {failed} of its measurements.")
     return sentences

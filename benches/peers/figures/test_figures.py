@@ -320,7 +320,7 @@ def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
     output["loads"][2]["rounds"] = [None]
     results["rust"]["report"] = part_named("rust").parse(0, json.dumps(output))
     page = render(results)[pages.PAGE]
-    assert "NATS JetStream was not measured as a single server on the fast disk." in page
+    assert "This run did not measure NATS JetStream as a single server on the fast disk." in page
     assert "Redis 8.0 streams failed in some rounds." in page
     assert "PostgreSQL failed in 3 of its measurements" in page
     assert "NATS 2.0 JetStream failed in some rounds." in page

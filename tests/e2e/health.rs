@@ -120,7 +120,7 @@ async fn every_metric_family_is_present_and_counts() {
         ("topic_published_total", &["topic=\"orders\""], 5.0),
         ("sync_seconds_count", &[], 5.0),
         ("attempts_total", &["outcome=\"nack\"", "code=\"7\""], 2.0),
-        ("leases_lost_total", &[], 1.0),
+        ("leases_lost_total", &["reason=\"seek\""], 1.0),
     ] {
         let found = value(&text, name, labels);
         assert!(found >= Some(at_least), "{name} {labels:?}: {found:?} in\n{text}");

@@ -19,4 +19,4 @@ images:
   - name: millpond
     # Set these to where you have pushed the image.
     newName: millpond
-    newTag: 0.7.0
+    newTag: 0.8.0

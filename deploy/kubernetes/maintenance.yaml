@@ -19,7 +19,7 @@ spec:
   containers:
     - name: millpond
       # Set this to the members' image.
-      image: millpond:0.7.0
+      image: millpond:0.8.0
       command: [sleep, infinity]
       envFrom:
         - secretRef: { name: millpond-backup, optional: true }

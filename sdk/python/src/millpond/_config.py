@@ -12,7 +12,7 @@ from ._broker_url import BrokerUrl, certificates_in
 from ._errors import Error
 from ._headers import HeaderFields
 
-VERSION = "0.7.0"
+VERSION = "0.8.0"
 """The library's own. A test compares it with that of the package."""
 
 DEFAULT_API = "http://127.0.0.1:7480"

@@ -22,11 +22,13 @@ pub enum Level {
     Failures = 6,
     /// The rules of data format 13: a job's wait counts towards its `outage_max` while its task is held.
     Holds = 7,
+    /// The rules of data format 14: a job that succeeds replaces the older debounced jobs of its key.
+    Successors = 8,
 }
 
 impl Level {
     /// The highest level that this version can apply.
-    pub const NEWEST: Self = Self::Holds;
+    pub const NEWEST: Self = Self::Successors;
 
     /// Returns the highest known level that `number` includes.
     pub(crate) const fn at(number: u32) -> Self {
@@ -37,7 +39,8 @@ impl Level {
             4 => Self::Tasks,
             5 => Self::Outages,
             6 => Self::Failures,
-            7.. => Self::Holds,
+            7 => Self::Holds,
+            8.. => Self::Successors,
         }
     }
 

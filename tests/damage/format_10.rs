@@ -21,7 +21,7 @@ use crate::format_7::{append, keyed, take_all};
 use crate::format_8::{settle_next, sort, subscription};
 use crate::released::{pin, read};
 
-const NEWEST: &str = "13-tasks";
+const NEWEST: &str = "14-tasks";
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 const HOUR_MS: u64 = 3_600_000;
 pub const OUTAGE_CODE: u32 = 69;
@@ -32,6 +32,7 @@ fn format_10_opens_with_its_tasks_policies_controls_and_outages() {
     check(&read("10-tasks"));
     check(&read("11-tasks"));
     check(&read("12-tasks"));
+    check(&read("13-tasks"));
     check(&made);
     pin(NEWEST, &made);
 }

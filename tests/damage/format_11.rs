@@ -17,7 +17,7 @@ use crate::format_8::{settle_next, subscription};
 use crate::format_10::{OUTAGE_CODE, control, create, job, state_policies, status};
 use crate::released::{pin, read};
 
-const NEWEST: &str = "13-outages";
+const NEWEST: &str = "14-outages";
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 const HOUR_MS: u64 = 3_600_000;
 
@@ -26,6 +26,7 @@ fn format_11_opens_with_the_state_of_level_5() {
     let made = make(Level::NEWEST);
     check(&read("11-outages"));
     check(&read("12-outages"));
+    check(&read("13-outages"));
     check(&made);
     pin(NEWEST, &made);
 }

@@ -19,7 +19,7 @@ use crate::driver::{Driver, STREAM};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "13-queues";
+const NEWEST: &str = "14-queues";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -34,6 +34,7 @@ fn format_6_opens_with_its_leases_labels_tasks_breakers_and_tokens() {
     check(&read("10-queues"));
     check(&read("11-queues"));
     check(&read("12-queues"));
+    check(&read("13-queues"));
     check(&made);
 }
 

@@ -22,7 +22,7 @@ use crate::format_6::{operate, result_of, start_take, take};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "13-keys";
+const NEWEST: &str = "14-keys";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -36,6 +36,7 @@ fn format_7_opens_with_its_lanes_claims_and_schedules() {
     check(&read("10-keys"));
     check(&read("11-keys"));
     check(&read("12-keys"));
+    check(&read("13-keys"));
     check(&made);
 }
 

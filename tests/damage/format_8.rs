@@ -21,7 +21,7 @@ use crate::format_7::{append, encode, keyed};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "13-ledger";
+const NEWEST: &str = "14-ledger";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -34,6 +34,7 @@ fn format_8_opens_with_its_ledgers_filters_and_redriven_messages() {
     check(&read("10-ledger"));
     check(&read("11-ledger"));
     check(&read("12-ledger"));
+    check(&read("13-ledger"));
     check(&made);
 }
 

@@ -15,7 +15,7 @@ use crate::format_7::{append, keyed, take_all};
 use crate::format_8::{counts, settle_next, subscribe};
 use crate::released::{pin, read};
 
-const NEWEST: &str = "13-causes";
+const NEWEST: &str = "14-causes";
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
 #[test]
@@ -26,6 +26,7 @@ fn format_9_opens_with_its_topic_ledgers_unclaimed_messages_and_seeks() {
     check(&read("10-causes"));
     check(&read("11-causes"));
     check(&read("12-causes"));
+    check(&read("13-causes"));
     check(&made);
 }
 

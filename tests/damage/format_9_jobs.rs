@@ -27,7 +27,7 @@ use crate::format_7::{append, keyed};
 use crate::format_8::subscription;
 use crate::released::{pin, read};
 
-const NEWEST: &str = "13-jobs";
+const NEWEST: &str = "14-jobs";
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 const MINUTE: Duration = Duration::from_secs(60);
 const MINUTE_US: u64 = 60_000_000;
@@ -42,6 +42,7 @@ fn format_9_opens_with_its_results_declarations_coalesce_keys_and_rates_per_key(
     check(&read("10-jobs"));
     check(&read("11-jobs"));
     check(&read("12-jobs"));
+    check(&read("13-jobs"));
     check(&made);
 }
 

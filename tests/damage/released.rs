@@ -146,6 +146,19 @@ fn level_6_still_writes_the_bytes_of_format_12() {
     assert_stored("12-outages", &format_11::make(level));
 }
 
+#[test]
+fn level_7_still_writes_the_bytes_of_format_13() {
+    let level = Level::Holds;
+    assert_stored("13", &golden::make_at(level).contents);
+    assert_stored("13-queues", &format_6::make(level));
+    assert_stored("13-keys", &format_7::make(level));
+    assert_stored("13-ledger", &format_8::make(level));
+    assert_stored("13-causes", &format_9::make(level));
+    assert_stored("13-jobs", &format_9_jobs::make(level));
+    assert_stored("13-tasks", &format_10::make(level));
+    assert_stored("13-outages", &format_11::make(level));
+}
+
 /// Re-encodes messages as formats 1 and 2 stored them: a plain message had the full fixed header, padded with zeros.
 fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
     let mut out = Vec::new();
@@ -182,4 +195,5 @@ fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
 /// - Format 11 has feature level 5.
 /// - Format 12 has feature level 6.
 /// - Format 13 has feature level 7.
-const NEWEST: u32 = 13;
+/// - Format 14 has feature level 8.
+const NEWEST: u32 = 14;

@@ -54,6 +54,7 @@ const fn format_at(level: Level) -> u32 {
         Level::Outages => 8,
         Level::Failures => 9,
         Level::Holds => 10,
+        Level::Successors => 11,
     }
 }
 

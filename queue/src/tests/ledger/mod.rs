@@ -267,6 +267,7 @@ fn each_level_writes_its_own_snapshot_format() {
         (Level::Outages, 8),
         (Level::Failures, 9),
         (Level::Holds, 10),
+        (Level::Successors, 11),
     ] {
         let case = Case::with(level, SubscriptionRules::new());
         let chunks = case.rig.queue.chunks();

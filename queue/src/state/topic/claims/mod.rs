@@ -164,7 +164,7 @@ impl Topic {
         }
         let is_kept = match level {
             // The body of a dead letter, and of a message that was redriven, is pinned.
-            Level::Tasks | Level::Outages | Level::Failures | Level::Holds => {
+            Level::Tasks | Level::Outages | Level::Failures | Level::Holds | Level::Successors => {
                 self.remembers(claim.offset) || pins.has_body((self.id, Offset(claim.offset)))
             }
             Level::Causes => {

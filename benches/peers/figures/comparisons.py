@@ -15,6 +15,17 @@ SERVERS = {
     "rabbitmq": "RabbitMQ {}",
     "iggy": "Iggy {}",
 }
+# The figures that show a limit of the bench and not of the peer: the peer's first word, the part and the figure.
+WITHHELD = {
+    # One `Worker` is saturated at 200 jobs a second.
+    *(("BullMQ", "send", figure) for figure in ["handler_p50_ms", "handler_p99_ms"]),
+    ("BullMQ", "peak", "peak_per_s"),
+    # One stream syncs each publish in turn.
+    *(("NATS", "rate", figure) for figure in ["jobs_per_s", "shared_jobs_per_s"]),
+    *(("NATS", "rate", f"{cost}_per_million") for cost in ["cpu_s", "syncs", "written_mib"]),
+    ("NATS", "serial", "jobs_per_s"),
+    ("NATS", "peak", "peak_per_s"),
+}
 WAITS = ["median_wait_ms", "longest_wait_ms"]
 # A measure, with the part and the figure that hold it, or with the workload and the field of millpond-peers.
 Column = tuple[Measure, str, str]
@@ -142,6 +153,8 @@ def questions(title: str, reports: Mapping[str, Any], columns: Sequence[Column])
     def cell(part: str, name: str, syncs: bool, figure: str) -> Cell:
         if (part, name, syncs) not in rounds:
             return "not measured"
+        if (name.split()[0], part, figure) in WITHHELD:
+            return "withheld"
         values = [one[figure] for one in rounds[part, name, syncs] if figure in one]
         return Spread.of(values) if values else "failed"
 
@@ -206,11 +219,14 @@ def failed_rounds(report: Any) -> list[str]:
 
 
 def _worker_pair(title: str, pair: Any) -> Comparison:
-    def row(result: Any) -> Row:
-        return Row(result["system"], True, [Spread.of(result["jobs_per_s"]), Spread.of(result["memory_mib"])])
+    def row(result: Any, rate: Cell) -> Row:
+        return Row(result["system"], True, [rate, Spread.of(result["memory_mib"])])
 
+    own, peer = pair["millpond"], pair["peer"]
+    # One Celery worker waits for several of Redis's syncs in turn for each job, so its rate is withheld too.
+    peer_rate: Cell = "withheld" if peer["system"].startswith("Celery") else Spread.of(peer["jobs_per_s"])
     measures = [higher("jobs a second"), lower("worker's memory, MiB")]
-    return Comparison(title, measures, row(pair["millpond"]), [row(pair["peer"])])
+    return Comparison(title, measures, row(own, Spread.of(own["jobs_per_s"])), [row(peer, peer_rate)])
 
 
 def _name(report: Any, server: str) -> str:

@@ -166,7 +166,7 @@ def _ahead(slow: Mapping[str, list[Comparison]], fast: list[Comparison]) -> dict
     return {
         "leaders": table(["subject", "ahead in some measure"], leaders),
         "ahead": table(["measure", "Millpond", "ahead, and synced", "ahead, but not synced"], lines),
-        "measures": str(sum(bool(one.own.figure(column)) for one in compared for column in range(len(one.measures)))),
+        "measures": str(sum(one.compares(column) for one in compared for column in range(len(one.measures)))),
         "measures_behind": str(len(lines)),
         "lost": f"\nWith slow syncs, a synced peer leads in some measure of: {', '.join(lost)}." if lost else "",
     }

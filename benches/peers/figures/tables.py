@@ -35,7 +35,7 @@ class Measure:
 
 
 # A cell without a figure has the reason instead.
-Cell = Spread | Literal["failed", "not measured"]
+Cell = Spread | Literal["failed", "not measured", "withheld"]
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,10 @@ class Comparison:
     def own_median(self, column: int) -> str:
         figure = self.own.figure(column)
         return number(figure.median) if figure else str(self.own.values[column])
+
+    def compares(self, column: int) -> bool:
+        """Returns whether both Millpond and a peer have a figure."""
+        return bool(self.own.figure(column)) and any(peer.figure(column) for peer in self.peers)
 
     def ranked(self, column: int, *, syncs: bool) -> list[tuple[str, float]]:
         """Returns the names and medians of the peers that sync, or of those that do not, with the best first."""

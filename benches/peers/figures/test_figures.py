@@ -85,7 +85,7 @@ def rust(scale: float) -> Any:
 def measured(redis_per_s: float = 500, factor: float = 2) -> dict[str, Any]:
     """Millpond leads, unless an unsynced Redis beats its 1,000 a second, or the peers' `factor` is below 1."""
     own = {"system": "Millpond, Python", "jobs_per_s": [3, 9, 4], "memory_mib": [60]}
-    celery = {"system": "Celery", "jobs_per_s": [4 / factor], "memory_mib": [400]}
+    celery = {"system": "Celery", "jobs_per_s": [4 / factor], "memory_mib": [200 * factor]}
     celery_workers = [{**own, "system": "Celery's worker", "jobs_per_s": [3]}, {**own, "system": "Millpond's worker"}]
     waits = [("Millpond, Python", 1), ("Millpond, TypeScript", 1), ("BullMQ", factor)]
     rates = {("millpond", "strict"): 1000.0, ("redis", "strict"): 100.0, ("redis", "default"): redis_per_s}
@@ -135,8 +135,8 @@ def git(root: Path, *arguments: str) -> str:
 def test_a_table_joins_several_parts() -> None:
     assert rows(render(measured())[pages.PAGE], "One job per request")[:7] == [
         "| **Millpond** | 100 | 100 | 100 | 100 |",
-        "| BullMQ | 50 | 50 | 20 | 50 |",
-        "| NATS JetStream | 25 | 25 | 10 | 25 |",
+        "| BullMQ | 50 | 50 | 20 | withheld |",
+        "| NATS JetStream | withheld | withheld | withheld | withheld |",
         "| Redis streams | 100 | 100 | 50 | not measured |",
         "| **Millpond, Rust** | 500 | 1,000 | 1,500 | 3,000 | 250 | 200 |",
         "| apalis | 400 | 800 | 1,200 | 2,400 | 200 | 250 |",
@@ -178,9 +178,30 @@ def test_every_worker_is_compared_with_a_synced_redis() -> None:
     written = render(measured())
     assert rows(written[pages.DETAILS], "Workers")[:2] == [
         "| **Millpond, Python** | 4 (3-9) | 60 |",
-        "| Celery | 2 | 400 |",
+        "| Celery | withheld | 400 |",
     ]
-    assert rows(written[pages.PAGE], "Workers")[-3::2] == ["| **Celery's worker** | 3 | 60 |", "| Celery | 2 | 400 |"]
+    assert rows(written[pages.PAGE], "Workers")[-3::2] == [
+        "| **Celery's worker** | 3 | 60 |",
+        "| Celery | withheld | 400 |",
+    ]
+
+
+def test_a_withheld_figure_affects_no_page() -> None:
+    results = measured()
+    for peer, part, figure in comparisons.WITHHELD:
+        [system] = (one for one in results[part]["report"]["systems"] if one["name"].startswith(peer))
+        for one in system["rounds"]:
+            one[figure] = 1e-6 if figure.endswith(("_ms", "_million")) else 1e6
+    results["celery"]["report"]["comparisons"][0]["peer"]["jobs_per_s"] = [1e6]
+    assert render(results) == render(measured())
+
+
+def test_a_measure_counts_only_if_a_peer_has_a_figure() -> None:
+    results = measured()
+    [before] = re.findall(r"all (\d+) measures", render(results)[pages.README])
+    pair = results["workers"]["report"]["comparisons"][0]
+    pair["peer"] = pair["peer"] | {"system": "BullMQ"}
+    assert f"all {int(before) + 1} measures" in render(results)[pages.README]
 
 
 def test_the_page_lists_each_version_once() -> None:
@@ -193,7 +214,7 @@ def test_the_readme_has_the_best_synced_peers_and_both_pages_admit_the_simulatio
     written = render(measured())
     assert rows(written[pages.README], "Performance") == [
         "| a send, median ms | 100 | 200 (BullMQ) |",
-        "| from a send to its handler, p99 ms | 100 | 200 (BullMQ) |",
+        "| from a send to its handler, p99 ms | 100 | 400 (NATS JetStream) |",
         "| single jobs a second, TypeScript | 100 | 50 (BullMQ) |",
         "| single jobs a second, Rust | 500 | 400 (apalis) |",
         "| the same, against a bare stream without retries | 500 | 100 (Redis streams) |",
@@ -313,8 +334,8 @@ def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
     results = measured()
     row = next(row for row in results["servers"]["report"]["results"] if row["server"] == "postgres")
     row.update(failures=["it is full"] * 3, summary={"per_second": None})
-    for one in results["peak"]["report"]["systems"][2]["rounds"]:
-        del one["peak_per_s"]
+    for one in results["storm"]["report"]["systems"][2]["rounds"]:
+        del one["lateness_p99_ms"]
     assert "Redis 8.0 streams failed" not in render(results)[pages.PAGE]
     output = rust_output(1)
     output["loads"][2]["rounds"] = [None]
@@ -324,7 +345,7 @@ def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
     assert "Redis 8.0 streams failed in some rounds." in page
     assert "PostgreSQL failed in 3 of its measurements" in page
     assert "NATS 2.0 JetStream failed in some rounds." in page
-    assert "| NATS JetStream | 25 | 25 | 10 | failed |" in rows(page, "One job per request")
+    assert "| NATS JetStream | 400 | failed |" in rows(page, "Retries in a storm")
 
 
 def test_only_the_figures_of_the_readme_change() -> None:

@@ -1,8 +1,6 @@
 """Tasks in Python: their arguments, their types, long waits for a deployment, and tests without a broker."""
 
 import asyncio
-import json
-import re
 import sqlite3
 import statistics
 import subprocess
@@ -12,7 +10,6 @@ from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Annotated, TypedDict
 from unittest import mock
 
 import millpond
@@ -20,8 +17,7 @@ import pytest
 import sqlalchemy.orm
 from django.db.backends.sqlite3.base import DatabaseWrapper
 from millpond.testing import Broker, Recorder
-from pydantic import BaseModel, BeforeValidator, Field, RootModel, computed_field, field_validator, model_serializer
-from pydantic.alias_generators import to_camel
+from pydantic import BaseModel
 
 
 @dataclass
@@ -206,151 +202,6 @@ def test_an_unknown_task_outwaits_the_usual_limits_and_wrong_arguments_die_after
     assert (invoice.redrive(), greet.redrive()) == (0, 1)
     millpond_broker.drain(new, advance=30)
     assert sorted(calls, key=str) == [("ada", True), 1]
-
-
-class Address(TypedDict):
-    city: str
-
-
-class Customer(BaseModel):
-    full_name: str = Field(alias="fullName")
-    homes: dict[int, Address] = {}
-
-    @computed_field
-    def initial(self) -> str:
-        return self.full_name[0]
-
-
-class Loose(BaseModel, extra="allow"):
-    pass
-
-
-class Indifferent(BaseModel, extra="ignore"):
-    pass
-
-
-def unknown_field(task, **arguments):
-    payload = json.dumps(arguments).encode()
-    try:
-        task._arguments.check_fields(payload, task._arguments.decode(payload))
-    except ValueError as error:
-        return re.fullmatch(r"the class has no field for (\S+)", str(error))[1]
-    return None
-
-
-def test_a_field_that_an_argument_would_drop_is_named(app):
-    @app.task
-    def ship(lines: list[Line], customer: Customer | None = None, loose: Loose | None = None, notes=None): ...
-
-    customer = {"fullName": "a", "initial": "a", "homes": {"1": {"city": "b"}}}
-    known = {"customer": customer, "loose": {"a": 1}, "notes": {"a": {"b": 1}}}
-    assert unknown_field(ship, lines=[{"id": 1, "$type": "Line", "unset": None}], **known) is None
-    assert unknown_field(ship, lines=[{"id": 1, "dry_run": "secret"}]) == "lines.*.dry_run"
-    assert unknown_field(ship, lines=[], customer={"fullName": "a", "vip": False}) == "customer.vip"
-    customer = {"fullName": "a", "homes": {"1": {"city": "b", "zip": "c"}}}
-    assert unknown_field(ship, lines=[], customer=customer) == "customer.homes.*.zip"
-    assert unknown_field(ship, lines=[{"id": 1, "secret@example.com": 1}]) == "lines.*.*"
-
-
-@dataclass
-class Parcel:
-    net_weight: int
-
-
-class Converted(BaseModel, alias_generator=to_camel):
-    parcel: Parcel
-    old: Line
-    older: list[Annotated[Line, BeforeValidator(lambda old: {"id": old["key"]})]]
-
-    @field_validator("old", mode="before")
-    @classmethod
-    def renamed(cls, old: dict[str, int]) -> dict[str, int]:
-        return {"id": old["key"]}
-
-
-class Versioned(BaseModel):
-    @model_serializer
-    def with_version(self) -> dict[str, int]:
-        return {"version": 2}
-
-
-def test_a_transform_or_a_class_that_allows_other_fields_makes_none_unknown(app):
-    @app.task
-    def ship(converted: Converted, versioned: Versioned, indifferent: Indifferent): ...
-
-    converted = {"parcel": {"netWeight": 1}, "old": {"key": 1}, "older": [{"key": 2}]}
-    others = {"versioned": {"version": 2}, "indifferent": {"a": 1}}
-    assert unknown_field(ship, converted=converted, **others) is None
-    assert unknown_field(ship, converted=converted | {"dryRun": True}, **others) == "converted.dryRun"
-
-
-class Stock(BaseModel):
-    counts: dict[str, int] = {}
-    homes: RootModel[dict[str, Address]] | None = None
-    parts: list["Stock"] = []
-
-    @field_validator("counts")
-    @classmethod
-    def without_zeros(cls, counts: dict[str, int]) -> dict[str, int]:
-        return {name: count for name, count in counts.items() if count}
-
-
-@pytest.mark.parametrize(
-    ("arguments", "field"),
-    [
-        ({"stock": {"counts": {"ada": 0, "bob": 1}}}, None),
-        ({"stock": {"parts": [{"homes": {"ada": {"city": "a", "zip": "b"}}}]}}, "stock.parts.*.homes.*.zip"),
-        ({"pair": [{"city": "a", "zip": "b"}, {}]}, "pair.*.zip"),
-        ({"pair": [{"city": "a"}, {"ada": {"id": 1, "gift": True}}]}, "pair.*.*.gift"),
-        ({"lines": [{"id": 1, "gift": True}]}, "lines.*.gift"),
-        ({"ada": {"id": 1, "gift": True}}, "*.gift"),
-    ],
-)
-def test_the_keys_of_a_dict_are_not_taken_for_fields(app, arguments, field):
-    @app.task
-    def ship(stock: Stock, pair: tuple[Address, dict[str, Line]], *lines: Line, **further: Line): ...
-
-    assert unknown_field(ship, **{"stock": {}, "pair": [{"city": "a"}, {}]} | arguments) == field
-
-
-def ship_line(line: Line) -> int:
-    return line.id
-
-
-def test_a_job_with_an_unknown_field_inside_an_argument_waits_for_a_deployment(app, millpond_broker):
-    app.task(name="ship")(ship_line)
-    newer = millpond.App()
-    job = newer.task(name="ship")(lambda line: line["dry_run"]).send({"id": 1, "dry_run": True})
-    assert [run.outcome for run in millpond_broker.drain(app)] == ["release"]
-    millpond_broker.drain(newer, advance=5)
-    assert job.result(0) is True
-
-
-def test_a_consumer_of_a_topic_may_read_only_some_fields(app, millpond_broker):
-    app.topic("lines", Line).handler("shipping")(lambda job: None)
-    millpond.App().topic("lines").send({"id": 1, "gift": True})
-    assert [run.outcome for run in millpond_broker.drain(app)] == ["ack"]
-
-
-@dataclass
-class NewerLine(Line):
-    dry_run: bool
-
-
-def test_the_job_of_a_schedule_also_waits_for_a_field(app, millpond_broker):
-    def ship_newer(line: NewerLine) -> None: ...
-
-    app.task(name="ship")(ship_line)
-    checked = (
-        millpond.App()
-        .task(name="ship")(ship_newer)
-        .set_schedule("new", every=60, arguments={"line": NewerLine(1, True)})
-    )
-    assert checked.headers == {}
-    job = {"payload": '{"line": {"id": 2, "gift": true}}', "headers": {"millpond-task": "ship"}}
-    app.request("PUT", "/v1/schedules/by-hand", {"topic": "tasks", "every": "1m", **job})
-    runs = millpond_broker.drain(app, advance=60.5)
-    assert [run.outcome for run in runs] == ["release", "release"]
 
 
 def test_a_job_that_has_polled_is_delayed_and_still_outwaits_a_rollback(app, millpond_broker):

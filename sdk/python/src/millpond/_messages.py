@@ -31,6 +31,7 @@ UNSET_HEADER = "millpond-unset"
 TASK_HEADER = "millpond-task"
 KEYWORDS_HEADER = "millpond-keywords"
 OPTIONAL_HEADER = "millpond-optional"
+DEFAULTS_HEADER = "millpond-defaults"
 CHECKED_HEADER = "millpond-checked"
 SEND_ID_HEADER = "millpond-send-id"
 SENDS_PREFIX = "millpond:sends:"
@@ -43,6 +44,7 @@ _HIDDEN_HEADERS = (
     UNSET_HEADER,
     KEYWORDS_HEADER,
     OPTIONAL_HEADER,
+    DEFAULTS_HEADER,
     CHECKED_HEADER,
     SEND_ID_HEADER,
 )

@@ -11,6 +11,7 @@ values that their run had read or saved. That tells the rounds of a loop apart.
 
 import hashlib
 import json
+import re
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -22,11 +23,12 @@ from ._codec import to_json
 from ._errors import Error
 from ._groups import Declaration, Group, Target, too_many_messages
 from ._limits import ACK_MESSAGES_MAX, check_together, check_totals
-from ._messages import DelayUntil, Fields, tree_of
+from ._messages import DEFAULTS_HEADER, DelayUntil, Fields, tree_of
 from ._outcomes import Outcome, Reject
 from ._stored_sends import FINGERPRINT_DIGITS, StoredSends, ranges_of
 
 _TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "baggage")
+_DEFAULTS_ENTRY = re.compile(rb',\{"name":"%b","value":"(\\.|[^"\\])*"\}' % DEFAULTS_HEADER.encode())
 _NO_NAME = ""
 """The owner of a stored message that the index does not mention."""
 
@@ -92,15 +94,21 @@ class Send:
 
     @cached_property
     def identity(self) -> bytes:
-        return _identity(json.loads(self.encoded), self.position)
+        return _identity(json.loads(self._portable), self.position)
 
     @cached_property
     def fingerprint(self) -> str:
-        return _identity(json.loads(self.encoded), "").hex()[:FINGERPRINT_DIGITS]
+        return _identity(json.loads(self._portable), "").hex()[:FINGERPRINT_DIGITS]
 
     @cached_property
     def stored(self) -> bytes:
-        return b'%b,"position":%b}' % (self.encoded[:-1], to_json(self.position)) if self.position else self.encoded
+        encoded = self._portable
+        return b'%b,"position":%b}' % (encoded[:-1], to_json(self.position)) if self.position else encoded
+
+    @property
+    def _portable(self) -> bytes:
+        """Lacks the header of defaults, with which a worker that does not write it would not recognize its own call."""
+        return _DEFAULTS_ENTRY.sub(b"", self.encoded)
 
 
 class PendingSends:

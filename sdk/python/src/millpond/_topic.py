@@ -23,7 +23,6 @@ from ._limits import check_message, check_together
 from ._manage.selection import OMITTED, stated
 from ._messages import (
     KEYWORDS_HEADER,
-    UNSET_HEADER,
     Fields,
     KeywordCall,
     Message,
@@ -240,8 +239,8 @@ class Topic(Generic[T]):
 
     def _prepare(self, data: T, options: SendOptions) -> tuple[TopicSpec, Fields]:
         payload = self._codec.encode(data)
-        if unset := self._codec.unset_header(data, payload):
-            options = {**options, "headers": {**(options.get("headers") or {}), UNSET_HEADER: unset}}
+        if headers := self._codec.headers(data, payload):
+            options = {**options, "headers": {**(options.get("headers") or {}), **headers}}
         if isinstance(data, KeywordCall):
             options = {**options, "headers": {**(options.get("headers") or {}), KEYWORDS_HEADER: data.keywords}}
         if (key := options.get("coalesce_key")) is not None:

@@ -9,14 +9,16 @@ import dataclasses
 import json
 import re
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Generic, TypeVar, cast
 
+from .._messages import UNSET_HEADER
 from . import typed_values
 from .annotations import resolve
 from .comparison import AnySequence, Difference, difference
 from .conversions import warn
-from .dropped import DroppedFields
+from .defaults import describe_defaults
+from .dropped import needing_every_field
 from .losses import has_masked_secret, losses, masked_iterator
 from .marks import mark
 from .models import Naming, is_model, model_parser
@@ -24,7 +26,7 @@ from .reader import Reader
 from .unset import describe_unset, restore_unset
 from .writer import Writer, to_json
 
-__all__ = ["Codec", "DroppedFields", "Reader", "Writer", "has_masked_secret", "to_json"]
+__all__ = ["Codec", "Reader", "Writer", "describe_defaults", "has_masked_secret", "needing_every_field", "to_json"]
 
 T = TypeVar("T")
 
@@ -36,9 +38,12 @@ class Codec(Generic[T]):
 
     With a `topic`, a value that arrives in another form causes a warning in that name, instead of an error.
     With `carries_types`, a UUID, a date or a decimal also arrives where its type is not declared.
+    With `is_job`, a payload has no field that a worker of the same type would wait for.
     """
 
-    def __init__(self, kind: Any, topic: str | None = None, *, carries_types: bool = False) -> None:
+    def __init__(
+        self, kind: Any, topic: str | None = None, *, carries_types: bool = False, is_job: bool = False
+    ) -> None:
         kind = resolve(kind)
         self._decode: Callable[[bytes], Any]
         self._encode: Callable[[Any], bytes]
@@ -48,21 +53,22 @@ class Codec(Generic[T]):
         elif kind is str:
             self._decode, self._encode = bytes.decode, str.encode
         else:
-            form = _Untyped(topic) if kind is Any else _Typed(kind, topic, carries_types=carries_types)
+            form = _Untyped(topic) if kind is Any else _Typed(kind, topic, carries_types=carries_types, is_job=is_job)
             self._decode, self._encode = form.decode, form.encode
             self._has_models = isinstance(form, _Typed) and form.has_models
         is_class = isinstance(kind, type) and (kind in (bytes, str) or is_model(kind) or dataclasses.is_dataclass(kind))
         self._class: type = kind if is_class else object
 
     def decode(self, payload: bytes, unset: Callable[[], str | None] = lambda: None) -> T:
-        """`unset` returns what `unset_header` gave the sender."""
+        """`unset` returns the header of that name, which `headers` gave the sender."""
         data = self._decode(payload)
         if self._has_models and (header := unset()):
             restore_unset(data, payload, header)
         return cast(T, data)
 
-    def unset_header(self, data: T, payload: bytes) -> str | None:
-        return describe_unset(data, payload) if self._has_models else None
+    def headers(self, data: T, payload: bytes) -> dict[str, str]:
+        """Returns the headers that describe the payload."""
+        return {UNSET_HEADER: unset} if self._has_models and (unset := describe_unset(data, payload)) else {}
 
     def encode(self, data: T) -> bytes:
         if not isinstance(data, self._class):
@@ -71,9 +77,10 @@ class Codec(Generic[T]):
 
 
 class _Typed:
-    def __init__(self, kind: Any, topic: str | None, *, carries_types: bool) -> None:
+    def __init__(self, kind: Any, topic: str | None, *, carries_types: bool, is_job: bool) -> None:
         reader = Reader(kind)
         self._topic = topic
+        self._checking = needing_every_field if is_job else nullcontext
         self.has_models = reader.has_models
         load = typed_values.load if carries_types else json.loads
         self._parse = _parser(kind, reader, load)
@@ -150,7 +157,8 @@ class _Typed:
 
     def _received(self, payload: bytes) -> Any:
         try:
-            return self._parse_to_check(payload)
+            with self._checking():
+                return self._parse_to_check(payload)
         except Exception as error:
             raise ValueError(f"a worker could not decode this message: {error}") from error
 

@@ -13,8 +13,8 @@ from typing import Any, get_args, get_origin
 from .annotations import fields_of, hints_of, is_typed_dict, members
 from .comparison import difference
 from .reader import Reader
-from .unions import VALUE, member_name
-from .writer import TAG
+from .unions import member_name
+from .writer import TAG, VALUE
 
 
 def mark(reader: Reader, kind: Any, value: Any, plain: Any) -> Any:

@@ -1,7 +1,6 @@
 """Reads and writes models: classes with `model_validate_json` and `model_dump_json`. It does not import Pydantic."""
 
 import inspect
-from collections.abc import Callable
 from enum import Enum, auto
 from functools import lru_cache, partial
 from typing import Any, get_args
@@ -30,7 +29,7 @@ def is_url(kind: Any) -> bool:
     return hasattr(kind, "unicode_string") and any(base.__module__.startswith("pydantic") for base in bases)
 
 
-def model_parser(kind: Any) -> Callable[[bytes], Any]:
+def model_parser(kind: Any) -> partial[Any]:
     """Returns a parser that takes fields by their names too, as version 0.2.0 stored them, from Pydantic 2.11 on."""
     takes_names = is_pydantic(kind) and "by_name" in inspect.signature(kind.model_validate_json).parameters
     return partial(kind.model_validate_json, **({"by_name": True} if takes_names else {}))
@@ -45,6 +44,13 @@ def dump_model(model: Any, naming: Naming) -> str:
         elif _needs_aliases(kind):
             options = {"by_alias": True}
     return str(model.model_dump_json(**options))
+
+
+@lru_cache(maxsize=1_024)
+def computed_keys(kind: Any) -> frozenset[str]:
+    """Returns the names and aliases of a class's computed fields, which Pydantic writes but does not read."""
+    fields = getattr(getattr(kind, "__pydantic_decorators__", None), "computed_fields", {})
+    return frozenset(key for name, field in fields.items() for key in (name, field.info.alias) if key)
 
 
 def has_serializer(kind: Any, name: str) -> bool:

@@ -15,7 +15,9 @@ from typing import Any, Literal, TypeAlias, get_args, get_origin
 from uuid import UUID
 
 from .annotations import Field, fields_of, hints_of, identity, is_typed_dict, members, resolve
-from .models import is_model, is_url, model_parser
+from .dropped import SKIPPED, Skipped
+from .model_fields import ModelFields
+from .models import computed_keys, is_model, is_pydantic, is_url, model_parser
 from .typed_values import KINDS
 from .unions import confusable, union_reader
 from .writer import TAG, Writer, to_json
@@ -32,7 +34,7 @@ class Reader:
     def __init__(self, kind: Any, sequence: type[list[Any]] = list) -> None:
         self.tagged: set[type] = set()
         """The classes that a union could mistake for each other."""
-        self.has_models = self.has_unions = self.has_any = False
+        self.has_models = self.has_records = self.has_unions = self.has_any = False
         self._arrays = {list: list, tuple: tuple, set: set, frozenset: frozenset, Set: frozenset, Sequence: sequence}
         self._known: dict[Any, list[_Read]] = {}
         self.read = self.of(kind)
@@ -86,35 +88,50 @@ class Reader:
 
     def _model_reader(self, kind: Any) -> _Read:
         self.has_models = True
-        parse = model_parser(kind)
+        self.has_records |= is_pydantic(kind)
+        parse, fields = model_parser(kind), ModelFields(kind) if is_pydantic(kind) else None
 
         def read_model(value: Any, path: str) -> Any:
             if kind in self.tagged and isinstance(value, dict):
                 self._check_tag(kind, value, path)
                 value = {name: item for name, item in value.items() if name != TAG}
             try:
-                return parse(to_json(value))
+                model = parse(to_json(value))
             except ValueError as error:
                 raise ValueError(f"{path}: {error}") from None
+            if fields and (skipped := SKIPPED.get(None)) is not None:
+                skipped += fields.skipped(value)
+            return model
 
         return read_model
 
     def _record_reader(self, kind: Any, fields: dict[str, Field]) -> _Read:
         """Unknown fields are ignored, so that producers can add some before the consumers of a topic know them."""
+        self.has_records = True
         readers = {name: self.of(field.kind) for name, field in fields.items()}
         required = [name for name, field in fields.items() if field.is_required]
         # The constructor of a Pydantic dataclass takes aliases.
         aliases = {name: field.alias for name, field in getattr(kind, "__pydantic_fields__", {}).items() if field.alias}
+        known = {*fields, *getattr(kind, "__dataclass_fields__", ()), *computed_keys(kind)}
 
         def read_record(value: Any, path: str) -> Any:
             self._check_tag(kind, _expect(value, path, dict), path)
             for name in required:
                 if name not in value:
                     raise ValueError(f"{path}.{name} is missing")
+            if not known.issuperset(value):
+                SKIPPED.get([]).extend(Skipped(kind.__name__, key, value[key]) for key in value if key not in known)
             given = (name for name in readers if name in value)
             return kind(**{aliases.get(name, name): readers[name](value[name], f"{path}.{name}") for name in given})
 
-        return read_record
+        def read_leniently(value: Any, path: str) -> Any:
+            start = len(skipped := SKIPPED.get([]))
+            record = read_record(value, path)
+            del skipped[start:]
+            return record
+
+        is_lenient = (getattr(kind, "__pydantic_config__", None) or {}).get("extra") in ("allow", "ignore")
+        return read_leniently if is_lenient else read_record
 
     def _check_tag(self, kind: type, value: dict[str, Any], path: str) -> None:
         tag = value.get(TAG) if kind in self.tagged else None

@@ -12,11 +12,9 @@ from types import UnionType
 from typing import Annotated, Any, Literal, get_args, get_origin
 
 from .annotations import Field, fields_of, resolve
+from .dropped import SKIPPED, Skipped
 from .models import is_pydantic
-from .writer import TAG, Writer
-
-VALUE = "$value"
-"""A mark is an object of two fields: the tag, with the name of a member, and this one."""
+from .writer import TAG, VALUE, Writer
 
 
 def member_name(kind: Any) -> str:
@@ -46,11 +44,14 @@ def union_reader(members: Sequence[Any], readers: Sequence[Callable[[Any, str], 
     def read_union(value: Any, path: str) -> Any:
         if type(value) is dict and value.keys() == {TAG, VALUE} and value[TAG] in names:
             return readers[names.index(value[TAG])](value[VALUE], path)
-        fits: list[tuple[tuple[int, int], Any]] = []
+        fits: list[tuple[tuple[int, int], Any, list[Skipped]]] = []
         problems = []
+        # Only the fields that the chosen member skips are lost.
+        start = len(skipped := SKIPPED.get([]))
         for read, is_fallback in zip(readers, fallbacks, strict=True):
             if fits and is_fallback:
                 continue
+            del skipped[start:]
             try:
                 result = read(value, path)
             except RecursionError:
@@ -60,10 +61,11 @@ def union_reader(members: Sequence[Any], readers: Sequence[Callable[[Any, str], 
                 continue
             if (misfit := _misfit(value, result)) == (0, 0):
                 return result
-            fits.append((misfit, result))
+            fits.append((misfit, result, skipped[start:]))
         if not fits:
             raise ValueError(", or ".join(map(str, problems))) from ExceptionGroup("no member fits", problems)
-        return min(fits, key=lambda fit: fit[0])[1]
+        _, result, skipped[start:] = min(fits, key=lambda fit: fit[0])
+        return result
 
     return read_union
 

@@ -17,6 +17,8 @@ from .models import Naming, dump_model, is_model, is_url
 
 TAG = "$type"
 """The field that names a record's class where its other fields would not tell."""
+VALUE = "$value"
+"""A mark is an object of two fields: the tag, with the name of a union's member, and this one."""
 
 
 def to_json(value: object) -> bytes:

@@ -13,11 +13,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from inspect import Parameter
-from types import GenericAlias, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias
 
-from .._codec import Codec, DroppedFields, Reader, typed_values
-from .._messages import KEYWORDS_HEADER, OPTIONAL_HEADER, Content, KeywordCall
+from .._codec import Codec, Reader, describe_defaults, typed_values
+from .._messages import DEFAULTS_HEADER, KEYWORDS_HEADER, OPTIONAL_HEADER, Content, KeywordCall
 from .._signatures import annotated_signature, unevaluated_signature
 from .plain_calls import PlainCalls
 
@@ -93,7 +93,6 @@ class Arguments(Codec[Values]):
         try:
             if not (payload := self._plain_sends.encode(data)):
                 payload = codec.encode(data)
-                self.check_fields(payload, data)
                 if not self._rest:
                     self._plain_sends.note(data, self._hints)
             return payload
@@ -113,15 +112,10 @@ class Arguments(Codec[Values]):
             self._plain_jobs.note(fields, self._hints)
         return data
 
-    @property
+    @cached_property
     def has_records(self) -> bool:
-        """Whether any parameter's type has a dataclass, a `TypedDict` or a model."""
-        return self._dropped.is_possible
-
-    def check_fields(self, payload: bytes, data: Values) -> None:
-        """Raises `ValueError` if the payload has a field inside an argument, and `data`, its decoded form, lacks it."""
-        if self.has_records:
-            self._dropped.check(typed_values.load(payload or b"{}"), data)
+        """Whether any parameter's type has a dataclass, a `TypedDict` or a Pydantic model."""
+        return any(Reader(hint).has_records for name, hint in self._hints.items() if name not in self._unsendable)
 
     def without_unused(self, message: Content) -> bytes | None:
         """Returns the payload without the unknown arguments that a Rust sender has left `None`, if it has any."""
@@ -131,8 +125,9 @@ class Arguments(Codec[Values]):
         used = {name: value for name, value in fields.items() if value is not None or name not in names}
         return json.dumps(used).encode() if len(used) < len(fields) else None
 
-    def unset_header(self, data: Values, payload: bytes) -> str | None:
-        return self._codec_for(data).unset_header(data, payload)
+    def headers(self, data: Values, payload: bytes) -> dict[str, str]:
+        defaults = describe_defaults(data, payload) if self.has_records else None
+        return self._codec_for(data).headers(data, payload) | ({DEFAULTS_HEADER: defaults} if defaults else {})
 
     def _shaped(self, values: Values, keywords: Collection[str]) -> Call:
         kwargs, args = dict(values), []
@@ -181,13 +176,6 @@ class Arguments(Codec[Values]):
             raise NameError(f"{error}; {need}, so import them outside `if TYPE_CHECKING`") from None
 
     @cached_property
-    def _dropped(self) -> DroppedFields:
-        kinds = {name: self._hints.get(name, Any) for name in self._named}
-        if self._variadic:
-            kinds[self._variadic] = GenericAlias(list, kinds[self._variadic])
-        return DroppedFields(kinds, self._hints.get(self._rest or "", Any))
-
-    @cached_property
     def _unsendable(self) -> dict[str, str]:
         return {name: problem for name, hint in self._hints.items() if (problem := self._problem_of(name, hint))}
 
@@ -224,7 +212,7 @@ class Arguments(Codec[Values]):
                 fields[name] = forms.optional[forms.tuple[hint, ...]]
             else:
                 fields[name] = hint if parameter.default is Parameter.empty else forms.optional[hint]
-        return Codec(forms.record("Arguments", fields), carries_types=self._carries_types)
+        return Codec(forms.record("Arguments", fields), carries_types=self._carries_types, is_job=self.has_records)
 
 
 class UntypedArguments(Arguments):

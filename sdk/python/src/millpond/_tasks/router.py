@@ -8,11 +8,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from .._clock import now
+from .._codec import needing_every_field
 from .._declare import SubscriptionSpec, TaskLimits, TopicSpec
 from .._handler import Handler, HomeOn, Hook, Result
 from .._http import log
 from .._job import Job
-from .._messages import CHECKED_HEADER, TASK_HEADER, Content, Fields, job_label
+from .._messages import CHECKED_HEADER, DEFAULTS_HEADER, TASK_HEADER, Content, Fields, job_label
 from .._outages import Unreachable, is_unreachable, outage_errors
 from .._outcomes import missing_task, summarize, wait_for_handler
 from .._signal import Signal
@@ -142,11 +143,11 @@ class _TaskHandler(Handler):
         return super()._open(message, signal, extend)
 
     def _decode(self, content: Content) -> Any:
-        data = self._arguments_of(content)
+        if not (isinstance(self._codec, Arguments) and self._codec.has_records and _needs_every_field(content)):
+            return self._arguments_of(content)
         # Running without a field could be harmful, as with `dry_run=True`.
-        if isinstance(self._codec, Arguments) and self._codec.has_records and _needs_every_field(content):
-            self._codec.check_fields(content.payload, data)
-        return data
+        with needing_every_field(content._all_headers().get(DEFAULTS_HEADER)):
+            return self._arguments_of(content)
 
     def _arguments_of(self, content: Content) -> Any:
         try:

@@ -7,7 +7,7 @@ from typing import Any, Literal, TypedDict
 
 from .._codec import to_json
 from .._durations import Duration, milliseconds
-from .._messages import CHECKED_HEADER, TASK_HEADER, UNSET_HEADER, Fields
+from .._messages import CHECKED_HEADER, TASK_HEADER, Fields
 from .arguments import Arguments
 
 
@@ -64,7 +64,6 @@ def to_schedule(
         payload = codec.encode(values)
         if codec.has_records:
             headers[CHECKED_HEADER] = "1"
-        if unset := codec.unset_header(values, payload):
-            headers[UNSET_HEADER] = unset
+        headers |= codec.headers(values, payload)
     # The round trip leaves only plain values, which the supervisor can receive without importing the application.
     return dict(json.loads(to_json(fields | {"payload": payload.decode(), "headers": headers})))

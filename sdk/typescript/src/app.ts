@@ -265,7 +265,8 @@ export class Millpond extends Client {
     this.clusters.checkOrder(topic.name, options.order);
     const { telemetry = true } = this.#options;
     const shared = { clusters: this.clusters, targetOf: this.#targetOf, telemetry, warn, warnOnce, logError };
-    const handler = { ...shared, topic, subscription, options, route, around, onSettled };
+    const parseReport = this.parser("a job's result or progress");
+    const handler = { ...shared, parseReport, topic, subscription, options, route, around, onSettled };
     const plan = planWorker(handler);
     const isChosen = this.#selection.choose(topic.name, subscription);
     if (this.registered) {

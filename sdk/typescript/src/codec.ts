@@ -42,6 +42,8 @@ export const text: Codec<string> = { encode: (value) => value, decode: toText };
 export interface DataCodec<T> {
   isJson: boolean;
   schema?: StandardSchema<T>;
+  /** Returns the value that a JSON format gets. */
+  parse?: Parse;
   encode(value: T): Data;
   decode(payload: Data): T | Promise<T>;
 }
@@ -105,7 +107,10 @@ export function checkArrival<T>(
   { isStrict, isJob, onDifference }: { isStrict: boolean; isJob?: boolean; onDifference?: (found: Difference) => void },
 ): Promise<void> | undefined {
   const refuse = (cause: unknown) => {
-    throw new TypeError(`a worker could not decode this value: ${messageOf(cause)}`, { cause });
+    // A schema may only have refused what JSON has made of the value.
+    const found = codec.parse && difference(value, codec.parse(toText(payload)));
+    const loss = found?.severity === "lost" ? `; ${found.message}` : "";
+    throw new TypeError(`a worker could not decode this value: ${messageOf(cause)}${loss}`, { cause });
   };
   const report = (found: Difference | undefined): undefined => {
     if (found?.severity === "lost" || (isStrict && found?.severity === "degraded")) throw new TypeError(found.message);
@@ -169,6 +174,7 @@ function json<T>(parse: Parse, validate: (value: unknown) => T | Promise<T>): Da
     );
   return {
     isJson: true,
+    parse,
     encode(value) {
       const encoded = stringify(value);
       if (encoded === undefined) throw new TypeError(`cannot send a value of type ${typeof value} as JSON`);

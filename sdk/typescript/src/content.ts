@@ -49,6 +49,8 @@ const BASE64_SUFFIX = "_base64";
 const BINARY_TASK_HEADER = TASK_HEADER + BASE64_SUFFIX;
 /** Names the fields that a Rust sender has left `None`, so that their `null` means the same as their absence. */
 const OPTIONAL_HEADER = "millpond-optional";
+/** Lists the values of the fields that a Python sender has not set. */
+const DEFAULTS_HEADER = "millpond-defaults";
 /** The headers that hold the idempotency key. */
 const KEY_HEADERS = ["mp-idempotency-key", "mp-unique-key"];
 /** These are hidden, so that a send with a job's headers is not a repeat, and does not describe a call in Python. */
@@ -59,6 +61,7 @@ const HIDDEN_HEADERS = [
   SEND_ID_HEADER,
   "millpond-keywords",
   OPTIONAL_HEADER,
+  DEFAULTS_HEADER,
   CHECKED_HEADER,
 ];
 
@@ -118,9 +121,9 @@ export function payloadOf(json: ContentJson): Data {
 
 /** Returns the payload without the fields that its sender has not used, if it has any. It changes no number. */
 export function usedPayloadOf(json: ContentJson): string | undefined {
-  const header = allHeadersOf(json).findLast(([name]) => name === OPTIONAL_HEADER)?.[1];
+  const header = lastHeader(json, OPTIONAL_HEADER);
   if (!header) return undefined;
-  const names = new Set(toLossyText(header).split(","));
+  const names = new Set(header.split(","));
   // Both patterns consume every string whole, so they match nothing inside one.
   return toLossyText(payloadOf(json))
     .replace(/(?:,\s*)?"([^"\\]*(?:\\.[^"\\]*)*)"(\s*:\s*null)?/g, (all, name: string, isNull?: string) =>
@@ -143,8 +146,16 @@ export function taskOf(json: ContentJson): string | undefined {
   const { headers, header_list } = json;
   // This runs several times for each job, so the usual case builds no list.
   if (!header_list && headers?.[BINARY_TASK_HEADER] === undefined) return headers?.[TASK_HEADER];
-  const name = allHeadersOf(json).findLast(([header]) => header === TASK_HEADER)?.[1];
-  return name && toLossyText(name);
+  return lastHeader(json, TASK_HEADER);
+}
+
+export function defaultsOf(json: ContentJson): string | undefined {
+  return lastHeader(json, DEFAULTS_HEADER);
+}
+
+function lastHeader(json: ContentJson, name: string): string | undefined {
+  const value = allHeadersOf(json).findLast(([header]) => header === name)?.[1];
+  return value && toLossyText(value);
 }
 
 function headersOf(json: ContentJson): [string, Data][] {

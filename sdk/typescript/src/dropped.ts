@@ -1,61 +1,40 @@
-// Finds a field of a task's data that its schema strips, because it does not know it. An error shows no value.
+// Finds a field of a task's data that its schema does not list, and strips. An error shows no value.
 //
-// A null does not count, because it is how senders write an optional field that they have not set. The keys of a
-// dictionary are data, so they appear as `*`. A key that a transform renames or removes is not unknown.
+// A field that no one has set does not count. That is a null, unless a Python sender's header lists other values for the
+// name, or has null for any value. The keys of a dictionary are data, so they appear as `*`.
 
-import { isObject, kindOf, shownPath } from "./fidelity.js";
+import { isObject, shownPath } from "./fidelity.js";
 import { Outline } from "./outline.js";
-
-type Fields = Record<string, unknown>;
-
-/** An object that has lost the keys `lost` on its way from `plain` to `decoded`. */
-interface Shrunk {
-  path: string[];
-  plain: Fields;
-  decoded: Fields;
-  lost: string[];
-}
 
 const DEPTH_MAX = 32;
 
 /** Returns a sentence about the first such field. `decoded` is what `schema` has made of the JSON value `plain`. */
-export function droppedField(schema: unknown, plain: unknown, decoded: unknown): string | undefined {
-  const found: Shrunk[] = [];
-  collectShrunk(plain, decoded, [], found);
-  for (const shrunk of found) {
-    const field = unknownField(schema, shrunk);
-    if (field) return `the schema has no field for ${field}`;
-  }
-  return undefined;
+export function droppedField(schema: unknown, plain: unknown, decoded: unknown, defaults = "{}"): string | undefined {
+  const find = (outline: Outline, value: unknown, arrived: unknown, path: string[]): string[] | undefined => {
+    if (!isObject(value) || outline.isEmpty || path.length >= DEPTH_MAX) return undefined;
+    const member = outline.isClosed && !Array.isArray(value) ? outline.matching(value) : undefined;
+    for (const key of Object.keys(value)) {
+      const item = value[key];
+      const isKept = isObject(arrived) && Object.hasOwn(arrived, key);
+      if (member && !isKept && !member.declares(key) && !isUnused(defaults, key, item)) return [...path, key];
+      if (!isObject(item)) continue;
+      const found = find(outline.at(key), item, isKept && arrived[key], [...path, outline.declares(key) ? key : "*"]);
+      if (found) return found;
+    }
+    return undefined;
+  };
+  const path = find(new Outline([schema]), plain, decoded, []);
+  return path && `the schema has no field for ${shownPath(path)}`;
 }
 
-function unknownField(schema: unknown, { path, plain, decoded, lost }: Shrunk): string | undefined {
-  let outline = new Outline([schema]);
-  const shown: string[] = [];
-  for (const key of path) {
-    // Below a key that the schema does not describe, only the application's code can have removed anything.
-    if (outline.isOpen && outline.at(key).isEmpty) return undefined;
-    shown.push(outline.declares(key) ? key : "*");
-    outline = outline.at(key);
+function isUnused(defaults: string, key: string, value: unknown): boolean {
+  // Python marks the class of a union's member with "$type".
+  if (key === "$type") return true;
+  try {
+    const values = (JSON.parse(defaults) as Record<string, unknown[] | null>)[key] as unknown[] | null;
+    return values === null || values.some((one) => JSON.stringify(one) === JSON.stringify(value));
+  } catch {
+    // The header does not list the name, or is malformed.
+    return value === null;
   }
-  // Of a schema from another library, only a new key tells that it is a transform.
-  const mayRename = !outline.isRecord && Object.keys(decoded).some((key) => !Object.hasOwn(plain, key));
-  if (outline.isOpen || mayRename) return undefined;
-  const member = outline.matching(plain);
-  const key = lost.find((one) => !member.declares(one));
-  return key === undefined ? undefined : shownPath([...shown, key]);
-}
-
-function collectShrunk(plain: unknown, decoded: unknown, path: string[], found: Shrunk[]): void {
-  if (!isObject(plain) || !isObject(decoded) || path.length >= DEPTH_MAX || kindOf(plain) !== kindOf(decoded)) return;
-  if (Array.isArray(plain) && plain.length !== decoded.length) return;
-  const lost: string[] = [];
-  for (const key of Object.keys(plain)) {
-    const item = plain[key];
-    // Python marks the class of a union's member with "$type".
-    if (item === null || key === "$type") continue;
-    if (!(key in decoded)) lost.push(key);
-    else if (isObject(item)) collectShrunk(item, decoded[key], [...path, key], found);
-  }
-  if (lost.length > 0) found.push({ path, plain, decoded, lost });
 }

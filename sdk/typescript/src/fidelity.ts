@@ -2,6 +2,8 @@
 //
 // A field that is undefined counts as absent, and a schema may fill in a default for it.
 
+import { isLarge } from "./integers.js";
+
 type Path = (string | number)[];
 type Fields = Record<string | number, unknown>;
 
@@ -9,7 +11,7 @@ type Fields = Record<string | number, unknown>;
  * From the mildest to the worst:
  * - `converted`: the value or the topic's format has chosen another form, as when a Date becomes text.
  * - `degraded`: the comparison cannot tell what would arrive.
- * - `lost`: a field is gone, or JSON keeps only a stand-in for it, as null is for NaN and `{}` for a Map.
+ * - `lost`: a field is gone, or JSON keeps only a stand-in for it, as null is for NaN, and text for 1e18.
  */
 const SEVERITIES = ["converted", "degraded", "lost"] as const;
 type Severity = (typeof SEVERITIES)[number];
@@ -24,6 +26,8 @@ const PATH_STEPS_MAX = 16;
 const OVERFLOWS_MAX = 100;
 /** Any other key is likely to be data, such as an address or a token, which must stay out of logs. */
 const FIELD_NAME = /^[A-Za-z_$]{1,40}\d{0,2}$/;
+const LARGE_REMEDY =
+  "send it as text, read it with z.coerce.number(), or give the senders and the workers largeIntegersAsText: false";
 /** The kinds of object whose content JSON keeps. */
 const TRANSPARENT = new Set(["Object", "Array", "String", "Number", "Boolean"]);
 
@@ -98,7 +102,9 @@ function firstWorst(sent: unknown, arrived: unknown, schema: unknown): Differenc
   }
 
   function compareContent(one: unknown, other: unknown): void {
-    if (!isObject(one) || !isObject(other)) {
+    if (isLarge(one) && typeof other === "string") {
+      note("lost", (field) => `${field} is a number beyond 2^53, and would arrive as text; ${LARGE_REMEDY}`);
+    } else if (!isObject(one) || !isObject(other)) {
       if (one !== other) note("converted", (field) => `${field} would arrive with another value`);
     } else if (isIterable(one) && isIterable(other)) {
       const [items, others] = [[...one], [...other]];
@@ -168,7 +174,7 @@ function accepts(schema: unknown, value: unknown): boolean {
 }
 
 /** Returns the name of a value's type or class. Names, unlike prototypes, are the same in every realm. */
-export function kindOf(value: unknown): string {
+function kindOf(value: unknown): string {
   if (!isObject(value)) return value === null ? "null" : typeof value;
   return (Object.getPrototypeOf(value) as { constructor?: { name?: string } } | null)?.constructor?.name || "Object";
 }

@@ -14,6 +14,11 @@ const OPEN_TYPES: unknown[] = "any unknown custom transform loose_object object_
 export class Outline {
   /** The schemas of this place, with those inside their unions and wrappers. */
   readonly #members: Fields[];
+  readonly #records: Fields[];
+  /** The places below this one. Those of the keys that no member lists are all alike. */
+  readonly #below = new Map<string | undefined, Outline>();
+  /** Whether the schema lists every key that it reads here. */
+  readonly isClosed: boolean;
 
   constructor(schemas: unknown[]) {
     const members = new Set(schemas.filter(isObject));
@@ -22,25 +27,12 @@ export class Outline {
       for (const inner of innerSchemas(member)) if (isObject(inner)) members.add(inner);
     }
     this.#members = [...members];
+    this.#records = this.#members.filter((member) => isObject(member.shape ?? member.entries));
+    this.isClosed = this.#records.length > 0 && !this.#members.some(takesAnyKey);
   }
 
   get isEmpty(): boolean {
     return this.#members.length === 0;
-  }
-
-  /** Whether the schema is known to have fixed fields here. */
-  get isRecord(): boolean {
-    return this.#members.some((member) => isObject(member.shape ?? member.entries));
-  }
-
-  /** Whether any key may be here: the schema says so, or the application's code gets the value first. */
-  get isOpen(): boolean {
-    return this.#isDictionary || this.#members.some(takesAnyKey);
-  }
-
-  /** Whether the keys here may be data, as those of `z.record` are. */
-  get #isDictionary(): boolean {
-    return this.#members.some((member) => valuesOf(member) !== undefined);
   }
 
   declares(key: string): boolean {
@@ -49,33 +41,37 @@ export class Outline {
 
   /** Leaves out the members of a union that have another literal in some field than `value` has. */
   matching(value: Fields): Outline {
+    if (this.#records.length === 1) return this;
     const fits = ([key, field]: [string, unknown]) => literalsOf(field)?.includes(value[key]) ?? true;
-    const records = this.#members.filter((member) => isObject(member.shape ?? member.entries));
-    const matching = records.filter((member) => Object.entries(fieldsOf(member)).every(fits));
+    const matching = this.#records.filter((member) => Object.entries(fieldsOf(member)).every(fits));
     return matching.length > 0 ? new Outline(matching) : this;
   }
 
   at(key: string): Outline {
-    return new Outline(
-      this.#members.map((member) => {
-        const [fields, { element, item, items }] = [fieldsOf(member), definitionOf(member)];
-        if (Object.hasOwn(fields, key)) return fields[key];
-        return valuesOf(member) ?? (isObject(items) ? items[key] : (element ?? item ?? member.element));
-      }),
-    );
+    const name = this.declares(key) ? key : undefined;
+    const below = this.#below.get(name) ?? new Outline(this.#members.map((member) => schemaAt(member, key)));
+    this.#below.set(name, below);
+    return below;
   }
 }
 
-function innerSchemas(schema: Fields): unknown[] {
-  const { options, getter, ...rest } = definitionOf(schema);
-  if (Array.isArray(options)) return options;
-  if (typeof getter === "function") return [(getter as () => unknown)()];
-  return [rest.innerType, rest.in, rest.schema, rest.wrapped, rest.left, rest.right];
+function schemaAt(schema: Fields, key: string): unknown {
+  const [fields, { element, item }] = [fieldsOf(schema), definitionOf(schema)];
+  return Object.hasOwn(fields, key) ? fields[key] : (valuesOf(schema) ?? element ?? item ?? schema.element);
 }
 
+function innerSchemas(schema: Fields): unknown[] {
+  if (takesAnyKey(schema)) return [];
+  const { options, getter, innerType, in: input, schema: inner, wrapped, left, right } = definitionOf(schema);
+  if (Array.isArray(options)) return options;
+  return typeof getter === "function" ? [(getter as () => unknown)()] : [innerType, input, inner, wrapped, left, right];
+}
+
+/** Returns whether the schema allows any key, as a dictionary does, or the application's code gets the value first. */
 function takesAnyKey(schema: Fields): boolean {
-  const { type, typeName, catchall, unknownKeys, effect } = definitionOf(schema);
-  if (OPEN_TYPES.includes(type ?? typeName) || unknownKeys === "passthrough") return true;
+  const { type, typeName, catchall, unknownKeys, effect, getter } = definitionOf(schema);
+  if (OPEN_TYPES.includes(type ?? typeName) || unknownKeys === "passthrough" || valuesOf(schema)) return true;
+  if (typeof getter === "function") return getter.length > 0;
   if (isObject(effect)) return effect.type === "preprocess";
   const rest = isObject(catchall) ? definitionOf(catchall) : undefined;
   return rest !== undefined && rest.type !== "never" && rest.typeName !== "ZodNever";
@@ -88,8 +84,9 @@ function literalsOf(schema: unknown): unknown[] | undefined {
   return Array.isArray(values) ? (values as unknown[]) : [value ?? literal];
 }
 
+/** Returns the schemas of an object by their names, or those of a tuple by their indexes. */
 function fieldsOf(schema: Fields): Fields {
-  const fields = schema.shape ?? schema.entries;
+  const fields = schema.shape ?? schema.entries ?? definitionOf(schema).items;
   return isObject(fields) ? fields : {};
 }
 

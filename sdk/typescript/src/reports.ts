@@ -5,6 +5,8 @@
 import { toBytes, toText } from "./bytes.js";
 import { checkArrival, type DataCodec } from "./codec.js";
 import { propertyOf } from "./errors.js";
+import { difference } from "./fidelity.js";
+import type { Parse } from "./integers.js";
 
 export interface ResultFields {
   result?: unknown;
@@ -21,17 +23,21 @@ const NAMES = ["result", "result_error", "progress", "stack"];
 
 export const REFUSED_RESULT = "a proxy or the broker refused the request with this result";
 
-/** Returns a task's result as plain JSON. Rejects if it would not arrive. */
-export async function toResult(codec: DataCodec<unknown>, value: unknown): Promise<unknown> {
+/** Returns a task's result as plain JSON. Rejects if it would not arrive through `parse`, the parser of reports. */
+export async function toResult(codec: DataCodec<unknown>, value: unknown, parse: Parse): Promise<unknown> {
   const json = toText(codec.encode(value));
   const plain = parseWithin(json, RESULT_BYTES_MAX);
-  await checkArrival(codec, value, json, { isStrict: true });
+  await checkArrival(codec, value, JSON.stringify(parse(json)), { isStrict: true });
   return plain;
 }
 
 /** Returns progress as plain JSON. Throws if it would not arrive. */
-export function toProgress(value: unknown): unknown {
-  return parseWithin(JSON.stringify(value ?? null), PROGRESS_BYTES_MAX);
+export function toProgress(value: unknown, parse: Parse = JSON.parse): unknown {
+  const json = JSON.stringify(value ?? null);
+  const plain = parseWithin(json, PROGRESS_BYTES_MAX);
+  const found = difference(plain, parse(json));
+  if (found) throw new TypeError(found.message);
+  return plain;
 }
 
 /** Returns the stacks of an error and its causes. Other properties are left out, because they may hold secrets. */

@@ -8,6 +8,7 @@ import type { Clusters } from "../clusters.js";
 import { type Content, ReceivedContent } from "../content.js";
 import { type MillpondError, messageOf } from "../errors.js";
 import { type AckOptions, checkHome } from "../groups.js";
+import type { Parse } from "../integers.js";
 import {
   countsOf,
   listParts,
@@ -182,6 +183,7 @@ export class RunningJob<T> extends ReceivedContent implements ActiveJob<T> {
   /** Logs the first progress that cannot be sent. */
   warn: ((message: string) => void) | undefined;
   warnOnce: ((message: string) => void) | undefined;
+  parseReport: Parse | undefined;
   origin: Origin | undefined;
   /** Gives the job a chance to be excused before it times out. */
   onOverdue: (() => void) | undefined;
@@ -326,7 +328,7 @@ export class RunningJob<T> extends ReceivedContent implements ActiveJob<T> {
     if (this.#hasEnded) this.warnOnce?.("job.progress has no effect after the handler has ended");
     const state = (this.#progress ??= { value: undefined, sentAt: -Infinity, isWaiting: false });
     try {
-      state.value = toProgress(value);
+      state.value = toProgress(value, this.parseReport);
     } catch (error) {
       this.warn?.(`${this.label} cannot report its progress: ${messageOf(error)}`);
       this.warn = undefined;

@@ -7,10 +7,11 @@ import type { Client } from "../client.js";
 import { now } from "../clock.js";
 import type { Clusters } from "../clusters.js";
 import { type DataCodec, isPromise, Mismatch, withoutTypes } from "../codec.js";
-import { needsEveryField, payloadOf, type TraceContext, usedPayloadOf } from "../content.js";
+import { defaultsOf, needsEveryField, payloadOf, type TraceContext, usedPayloadOf } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
 import { droppedField } from "../dropped.js";
 import { messageOf } from "../errors.js";
+import type { Parse } from "../integers.js";
 import { type ResultFields, toResult } from "../reports.js";
 import type { TaskLimits } from "../task.js";
 import { afterFailureOf, exhaustionOf } from "../unregistered.js";
@@ -70,6 +71,8 @@ export interface RunnerConfig {
   /** @internal */
   targetOf: TargetOf;
   telemetry: boolean;
+  /** Parses a result or progress as its readers will. */
+  parseReport: Parse;
   warn: Warn;
   warnOnce: Warn;
   logError: (message: string, error?: unknown) => void;
@@ -135,6 +138,7 @@ export class Runner {
     job.clusters = this.config.clusters;
     job.warn = this.warn;
     job.warnOnce = this.config.warnOnce;
+    job.parseReport = this.config.parseReport;
     job.isTask = this.config.route instanceof Router;
     if (!this.config.telemetry || !hasTelemetry()) return this.#run(job);
     let running: Promise<JobResult> | undefined;
@@ -158,8 +162,9 @@ export class Runner {
       job.data = isPromise(data) ? await data : data;
       const { schema } = route.codec;
       // Running without a field could be harmful, as with `dryRun: true`.
-      const dropped = job.isTask && schema && droppedField(schema, objectIn(job.json), job.data);
-      if (dropped && needsEveryField(job.json)) throw new Mismatch(dropped);
+      const isChecked = job.isTask && schema && needsEveryField(job.json);
+      const dropped = isChecked && droppedField(schema, objectIn(job.json), job.data, defaultsOf(job.json));
+      if (dropped) throw new Mismatch(dropped);
     } catch (error) {
       // A Standard Schema returns its issues, so what it throws is a failure of its own code.
       const isFault = job.isTask && route.codec.schema && !(error instanceof Mismatch);
@@ -204,7 +209,7 @@ export class Runner {
   /** Never rejects, because the job has succeeded. */
   async #resultOf(route: Route, codec: DataCodec<unknown>, job: RunningJob<unknown>): Promise<ResultFields> {
     try {
-      return { result: await toResult(codec, job.returned) };
+      return { result: await toResult(codec, job.returned, this.config.parseReport) };
     } catch (error) {
       if (now() >= (this.#warnAt.get(route) ?? -Infinity)) {
         this.#warnAt.set(route, now() + RESULT_WARNING_INTERVAL_MS);

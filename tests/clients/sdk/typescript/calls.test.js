@@ -5,6 +5,7 @@ import { runInThisContext } from "node:vm";
 
 import { Millpond, Release, Retry } from "millpond";
 import { Millpond as Edge } from "millpond/fetch";
+import { z } from "zod";
 
 import { collect, setUp, until } from "./support.js";
 
@@ -35,6 +36,35 @@ for (const largeIntegersAsText of [false, true]) {
     assert.equal(warnings.filter((text) => text.includes("rounded")).length, largeIntegersAsText ? 0 : 3);
   });
 }
+
+test("a number that would arrive as text is refused in data, a result and progress", async (t) => {
+  const { broker, app, orders, warnings } = await setUp(t);
+  const refusal = /data\.wei is a number beyond 2\^53, and would arrive as text; send it as text/;
+  const [plain, checked] = [app.task("plain"), app.task("checked", { schema: z.object({ wei: z.number() }) })];
+  for (const wei of [1e18, -(2 ** 53)]) {
+    for (const sender of [orders, plain, checked]) await assert.rejects(sender.send({ wei }), refusal);
+  }
+  plain.work((job) => (job.progress({ wei: 1e18 }), { wei: 1e18 }));
+  const job = await plain.send({});
+  await broker.drain(app);
+  await assert.rejects(job.result(0), refusal);
+  assert.match(warnings.filter((text) => text.includes("progress")).join(), refusal);
+});
+
+test("a large number is sent if it arrives as that number", async (t) => {
+  const { broker, app, warnings } = await setUp(t);
+  const schema = z.object({ wei: z.coerce.number() });
+  const [coerced, plain] = [app.task("coerced", { schema, result: schema }), app.task("plain")];
+  const rounding = broker.app({ largeIntegersAsText: false });
+  const unchecked = rounding.task("unchecked");
+  const jobs = [];
+  for (const task of [coerced, plain, unchecked]) task.work(({ data }) => data);
+  jobs.push(await coerced.send({ wei: 1e18 }), await plain.send({ wei: 1e21 }), await unchecked.send({ wei: 1e18 }));
+  await broker.drain(app);
+  await broker.drain(rounding);
+  const results = await Promise.all(jobs.map((job) => job.result(0)));
+  assert.deepEqual([results, warnings], [[{ wei: 1e18 }, { wei: 1e21 }, { wei: 1e18 }], []]);
+});
 
 test("an option that has no effect is reported once, and the call goes on", async (t) => {
   const { broker, app, warnings } = await setUp(t);

@@ -216,13 +216,14 @@ test("the job of a schedule also waits for a field", async (t) => {
 /**
  * Tries to run one job, and returns the field for which it waits.
  * @param {import("node:test").TestContext} t
- * @param {z.ZodType<object>} schema
+ * @param {any} schema
  * @param {object} data
+ * @param {Record<string, string>} headers
  */
-async function unknownField(t, schema, data) {
+async function unknownField(t, schema, data, headers = {}) {
   const { broker, app, warnings } = await setUp(t);
   app.task("ship", { schema }).work(() => {});
-  await broker.app().task("ship").send(data);
+  await broker.app().task("ship").send(data, { headers });
   const [{ outcome }] = await broker.drain(app);
   const field = /has no field for (\S+)/.exec(warnings.join())?.[1];
   assert.equal(outcome, field ? "release" : "ack");
@@ -269,6 +270,23 @@ test("a field that a transform renames or that a schema allows is not unknown, b
     await unknownField(t, schema, { ...data, renamed: { a: 1, gift: true } }),
     "data.renamed.gift",
   );
+});
+
+test("a job runs without a field that its Python sender has not set", async (t) => {
+  const schema = z.object({ order: z.object({ id: z.int() }) });
+  const headers = { "millpond-defaults": '{"gift":[false],"tags":[[]],"days":[],"total":null}' };
+  const order = { id: 1, gift: false, tags: [], total: 5, note: null };
+  assert.equal(await unknownField(t, schema, { order }, headers), undefined);
+  assert.equal(await unknownField(t, schema, { order: { ...order, gift: true } }, headers), "data.order.gift");
+  assert.equal(await unknownField(t, schema, { order: { ...order, days: null } }, headers), "data.order.days");
+  assert.equal(await unknownField(t, schema, { order }, { "millpond-defaults": "{" }), "data.order.gift");
+});
+
+test("a field is unknown only where the schema lists its fields, whatever it returns", async (t) => {
+  const validate = (/** @type {any} */ { id }) => ({ value: { id } });
+  assert.equal(await unknownField(t, { "~standard": { validate } }, { id: 1, legacy: 1 }), undefined);
+  const renaming = z.object({ a: z.tuple([z.object({ id: z.int() })]) }).transform(({ a }) => ({ b: a }));
+  assert.equal(await unknownField(t, renaming, { a: [{ id: 1, gift: true }] }), "data.a.*.gift");
 });
 
 test("the keys of a record schema are not taken for fields", async (t) => {

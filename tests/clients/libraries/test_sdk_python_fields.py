@@ -157,7 +157,7 @@ class Label(TypedDict):
 
 
 class Pair(NamedTuple):
-    count: int
+    size: int
     line: Line
 
 
@@ -330,7 +330,7 @@ def test_the_payload_keeps_every_field_and_the_header_lists_only_values_that_are
     assert json.loads(job["payload"])["line"] == {"id": 1, **rest}
     listed = {"gift": [False], "days": [30], "tags": [[]], "wrapping": [{"color": "red"}], "color": []}
     assert json.loads(job["headers"]["millpond-defaults"]) == listed
-    assert [record.headers for record in ship.jobs()] == [{"millpond-task": "ship_gift"}]
+    assert [record.headers for record in ship.jobs()] == [{}]
     (old := millpond.App()).task(name="ship_gift")(ship_line)
     assert "ack" in [run.outcome for run in millpond_broker.drain(old, advance=60.5)]
 

@@ -42,7 +42,9 @@ test("a number that would arrive as text is refused in data, a result and progre
   const refusal = /data\.wei is a number beyond 2\^53, and would arrive as text; send it as text/;
   const [plain, checked] = [app.task("plain"), app.task("checked", { schema: z.object({ wei: z.number() }) })];
   for (const wei of [1e18, -(2 ** 53)]) {
-    for (const sender of [orders, plain, checked]) await assert.rejects(sender.send({ wei }), refusal);
+    await assert.rejects(orders.send({ wei }), refusal);
+    await assert.rejects(plain.send({ wei }), refusal);
+    await assert.rejects(checked.send({ wei }), refusal);
   }
   plain.work((job) => (job.progress({ wei: 1e18 }), { wei: 1e18 }));
   const job = await plain.send({});
@@ -56,7 +58,7 @@ test("a large number is sent if it arrives as that number", async (t) => {
   const schema = z.object({ wei: z.coerce.number() });
   const [coerced, plain] = [app.task("coerced", { schema, result: schema }), app.task("plain")];
   const rounding = broker.app({ largeIntegersAsText: false });
-  const unchecked = rounding.task("unchecked");
+  const unchecked = rounding.queue("rounding").task("unchecked");
   const jobs = [];
   for (const task of [coerced, plain, unchecked]) task.work(({ data }) => data);
   jobs.push(await coerced.send({ wei: 1e18 }), await plain.send({ wei: 1e21 }), await unchecked.send({ wei: 1e18 }));

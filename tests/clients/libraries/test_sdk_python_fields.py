@@ -177,6 +177,7 @@ class Pallet(BaseModel):
     by_name: defaultdict[str, list[Line]] | None = None
     tagged: Annotated[Charge | Refund, Field(discriminator="kind")] | None = None
     ordered: Annotated[Charge | Refund, Field(union_mode="left_to_right")] = Charge()
+    inner: "list[Pallet | Box]" = []
 
 
 @dataclass
@@ -196,6 +197,7 @@ class Held:
         ({"pallet": {"tagged": {"kind": "refund", "dry_run": True}}}, None),
         ({"pallet": {"tagged": {"kind": "charge", "dry_run": True}}}, "Charge.dry_run"),
         ({"pallet": {"ordered": {"dry_run": True}}}, "Charge.dry_run"),
+        ({"pallet": {"inner": [{"netWeight": 1}, {"inner": [{"netWeight": 1, "gift": True}]}]}}, "Box.gift"),
         ({"either": {"id": 1, "dry_run": True}}, None),
         ({"either": {"id": 1, "dry_run": True, "gift": True}}, "Held.gift"),
         ({"either": {"$type": "Line", "id": 1, "dry_run": True}}, "Line.dry_run"),

@@ -4,6 +4,7 @@ It does not look below a class that states `extra`, or where the application's o
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -24,7 +25,9 @@ class ModelFields:
 
     def skipped(self, value: Any) -> Iterator[Skipped]:
         """Takes a JSON value that the model has accepted."""
-        return self._walk(self._kind.__pydantic_core_schema__, value)
+        # A class may have a schema of a form that is unknown here, which must not keep its jobs from running.
+        with suppress(Exception):
+            yield from self._walk(self._kind.__pydantic_core_schema__, value)
 
     def _walk(self, outer: Any, value: Any) -> Iterator[Skipped]:
         if not outer or type(value) not in (dict, list):
@@ -47,13 +50,13 @@ class ModelFields:
 
     def _unwrapped(self, schema: Any) -> Any:
         self._definitions |= {one["ref"]: one for one in schema.get("definitions", ())}
-        reads = schema["type"] in ("function-before", "function-wrap") and _is_own(schema["function"]["function"])
+        reads = schema.get("type") in ("function-before", "function-wrap") and _is_own(schema["function"]["function"])
         writes = _is_own(schema.get("serialization", {}).get("function"))
         extra = schema.get("config", {}).get("extra_fields_behavior")
         if reads or writes or schema.get("custom_init") or extra in ("allow", "ignore"):
             return {}
         if "schema_ref" in schema:
-            return self._unwrapped(self._definitions.get(schema["schema_ref"], {"type": "any"}))
+            return self._unwrapped(self._definitions.get(schema["schema_ref"], {}))
         return next((self._unwrapped(schema[key]) for key in _WRAPPED if type(schema.get(key)) is dict), schema)
 
     def _parts_of(self, schema: Any) -> Any:

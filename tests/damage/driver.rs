@@ -61,6 +61,7 @@ pub fn options() -> ShardOptions {
         buffer_bytes_idle: 0,
         manifest_bytes: 64 << 10,
         fresh_store_id: *b"the golden store",
+        writer_id: [0; 16],
     };
     ShardOptions { log, snapshot_every_bytes: u64::MAX }
 }

@@ -440,6 +440,7 @@ fn log(rng: &mut Rng) -> ShardOptions {
             buffer_bytes_idle: 4 << 20,
             manifest_bytes: 64 << 10,
             fresh_store_id: store,
+            writer_id: [0; 16],
         },
         snapshot_every_bytes: *rng.pick(&[16, 64, 256, 2_048]) << 10,
     }

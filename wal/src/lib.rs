@@ -109,6 +109,7 @@ pub use recover::{CorruptEntries, FORMAT, LostSegment, RecoveryReport, TornManif
 pub use snapshot::size::SnapshotSize;
 pub use snapshot::{ChunkId, Snapshot, SnapshotDone, SnapshotJob};
 pub use storage::sim;
+pub use verify::joins::{JoinCheck, JoinDefect, JoinPoint};
 pub use verify::{
     DumpItem, Finding, FindingKind, Severity, VerifyReport, dump, has_open_end, is_replica,
     is_unused, replica_state, salvage_accept_loss, salvage_preview, store_id, verify,

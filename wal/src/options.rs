@@ -22,6 +22,9 @@ pub struct Options {
     pub manifest_bytes: u64,
     /// The UUID to give the store if opening creates it. Random by default.
     pub fresh_store_id: [u8; 16],
+    /// Goes into the UUID of each new segment, so that no replica or copy of this log gives other bytes the same one.
+    /// Random by default.
+    pub writer_id: [u8; 16],
 }
 
 impl Default for Options {
@@ -33,6 +36,7 @@ impl Default for Options {
             buffer_bytes_idle: 64 << 20,
             manifest_bytes: 1 << 20,
             fresh_store_id: random_id(),
+            writer_id: random_id(),
         }
     }
 }

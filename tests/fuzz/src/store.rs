@@ -25,6 +25,7 @@ pub fn options() -> Options {
         buffer_bytes_idle: 1 << 20,
         manifest_bytes: 64 << 10,
         fresh_store_id: STORE,
+        writer_id: [0; 16],
     }
 }
 

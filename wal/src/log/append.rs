@@ -247,9 +247,10 @@ impl<S: Storage> Log<S> {
         let id = SegmentId(state.next_segment);
         let epoch = state.epoch;
         let first = self.durable.next();
+        let seed = u128::from_le_bytes(state.store) ^ u128::from_le_bytes(self.options.writer_id);
         let header = SegmentHeader {
             store: state.store,
-            uuid: derive_uuid(state.store, id, 0, epoch),
+            uuid: derive_uuid(seed.to_le_bytes(), id, 0, epoch),
             id,
             generation: 0,
             first,

@@ -4,17 +4,20 @@
 //! A capture is a list of *parts*, each a byte range of one file. A part's *key* identifies its
 //! contents: if two parts have the same key, the shorter is a prefix of the longer, whichever log
 //! or replica they come from. A backup therefore needs to copy only the bytes that it does not
-//! already have under that key. File names and segment UUIDs cannot serve as keys, because replicas
-//! and copied directories use the same ones for different contents.
+//! already have under that key. File names cannot serve as keys, because replicas and copied
+//! directories use the same ones for different contents.
 //!
 //! | part | its key is the digest of |
 //! |---|---|
 //! | a snapshot file | its header, which covers the checksum of every chunk |
-//! | the entries of a segment, which grow until it is sealed | its header, and the header of its first entry |
+//! | the entries of a segment, which grow until it is sealed | its header, whose UUID only one writer has used, and its first entry's |
 //! | the index of a sealed segment | its footer, which covers every entry header |
 //! | a compacted segment | its footer, which covers every entry header or packed record |
 //!
-//! Every read verifies the entries or chunks that start in it, so that a backup does not hide a failing disk.
+//! Up to data format 13, a UUID did not depend on the writer, and replicas can have other bytes under the same one. The
+//! key of such a segment also covers its footer, or until it has one, the ID of this writer.
+//!
+//! Every read verifies the entries or chunks that it touches, so that a backup does not hide a failing disk.
 
 use std::io;
 use std::ops::Range;
@@ -27,14 +30,14 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::{Log, losses};
 use crate::error::{IndexRange, LogError, ReadError};
 use crate::format::entry::{EntryHeader, LogIndex, check_payload};
-use crate::format::segment::{Contents, ENTRIES_START};
+use crate::format::segment::{Contents, ENTRIES_START, derive_uuid};
 use crate::format::segment_index::EntryLocation;
 use crate::manifest::{Cut, SegmentEnd, State};
 use crate::read::catalog::{Body, Catalog, Segment};
 use crate::read::retire::Pin;
 use crate::snapshot::{CapturedFile, Snapshot};
 use crate::storage::buffer::BufferPool;
-use crate::storage::{BLOCK_BYTES, Storage, StorageFile};
+use crate::storage::{BLOCK_BYTES, Storage, StorageFile, is_out_of_descriptors};
 
 /// The maximum number of entries without records that [`Capture::fingerprint`] skips.
 const FINGERPRINT_STEPS_MAX: u64 = 16;
@@ -52,7 +55,7 @@ pub struct CapturedPart {
 #[derive(Debug)]
 pub struct CapturedBytes {
     pub bytes: Bytes,
-    /// Corrupt entries that start in these bytes. Their messages are lost, but the log can be opened without them.
+    /// Corrupt entries that reach into these bytes. Their messages are lost, but the log can be opened without them.
     pub corrupt: Option<IndexRange>,
 }
 
@@ -80,6 +83,8 @@ struct LogFiles<S: Storage> {
     catalog: Arc<RwLock<Catalog<S::File>>>,
     /// The manifest of the restored log.
     state: State,
+    /// The ID of this writer, if the log is a replica.
+    replica_writer: Option<[u8; 16]>,
 }
 
 type Held<F> = Option<Arc<Source<F>>>;
@@ -134,6 +139,7 @@ impl<S: Storage> Log<S> {
                 pool: self.pool.clone(),
                 catalog: self.catalog.clone(),
                 state,
+                replica_writer: self.replica().map(|_| self.options.writer_id),
             },
         })
     }
@@ -238,7 +244,12 @@ impl<S: Storage> Capture<S> {
             }
             Source::Segment(segment) => self.log.read_entries(segment, range),
         };
-        read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", listed.file)))
+        read.map_err(|error| {
+            if is_out_of_descriptors(&error) {
+                return error;
+            }
+            io::Error::new(error.kind(), format!("{}: {error}", listed.file))
+        })
     }
 
     /// Releases the files that only the parts before `part` need.
@@ -270,7 +281,7 @@ impl<S: Storage> Capture<S> {
 }
 
 impl<S: Storage> LogFiles<S> {
-    /// Reads a range of a segment, and verifies the entries or packed records that start in it.
+    /// Reads a range of a segment, and verifies the entries or packed records that reach into it.
     fn read_entries(
         &self,
         segment: &Segment<S::File>,
@@ -284,21 +295,26 @@ impl<S: Storage> LogFiles<S> {
         let ((locations, mut records), mut corrupt) = match located {
             Ok(located) => (located, Vec::new()),
             Err(ReadError::Damaged(entries)) => (Default::default(), vec![entries]),
+            Err(ReadError::Io { source, .. }) => return Err(source),
             Err(error) => return Err(io::Error::other(error)),
         };
-        records.retain(|record| range.contains(&record.position));
-        // The last entry or record may reach beyond the range.
+        records.retain(|record| range.start < record.end() && record.position < range.end);
+        // The first and the last entry or record may reach beyond the range.
+        let starts = records.iter().map(|record| record.position);
+        let start = starts.chain(locations.first().map(|at| at.position()));
+        let start = start.fold(range.start, u64::min);
+        let start = start - start % BLOCK_BYTES as u64;
         let ends = records.iter().map(|record| record.end());
         let end = ends.chain(locations.last().map(end_of)).max().unwrap_or(0);
         let end = end.next_multiple_of(BLOCK_BYTES as u64).max(range.end);
-        let bytes = self.read(segment, range.start, (end - range.start) as usize)?;
+        let bytes = self.read(segment, start, (end - start) as usize)?;
         for record in records {
-            if !record.is_at(&bytes[(record.position - range.start) as usize..]) {
+            if !record.is_at(&bytes[(record.position - start) as usize..]) {
                 corrupt.push(IndexRange::single(record.id.index));
             }
         }
         for location in locations {
-            let entry = bytes.get((location.position() - range.start) as usize..);
+            let entry = bytes.get((location.position() - start) as usize..);
             let entry = entry.unwrap_or_default();
             let is_valid = EntryHeader::decode(entry).is_ok_and(|(header, _)| {
                 let expected = (location.index, segment.uuid, location.position());
@@ -320,7 +336,7 @@ impl<S: Storage> LogFiles<S> {
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(CapturedBytes {
-            bytes: bytes.slice(..(range.end - range.start) as usize),
+            bytes: bytes.slice((range.start - start) as usize..(range.end - start) as usize),
             corrupt: corrupt.first().copied(),
         })
     }
@@ -349,6 +365,11 @@ fn ranges_of<S: Storage>(
         let bytes = end.min(ENTRIES_START + BLOCK_BYTES as u64) as usize;
         let mut headers = log.read(segment, 0, bytes)?.to_vec();
         headers.extend(segment.uuid);
+        if let Some(writer) = log.replica_writer
+            && segment.uuid == derive_uuid(log.state.store, segment.id, 0, segment.epoch)
+        {
+            headers.extend(segment.sealed().map_or(writer, |sealed| sealed.footer.digest));
+        }
         // Include the accepted losses in the key. A restored log must skip the same entries as this
         // one did, even if an earlier backup has their intact bytes.
         let own = segment.range();
@@ -375,15 +396,16 @@ fn ranges_of<S: Storage>(
     })
 }
 
-/// Returns the locations of the entries that start in a range of the file.
+/// Returns the locations of the entries that reach into a range of the file.
 fn locations_in<F: StorageFile>(
     segment: &Segment<F>,
     range: &Range<u64>,
 ) -> Result<Vec<EntryLocation>, ReadError> {
     if let Some(open_index) = segment.open_index() {
         let locations = &open_index.read().locations;
-        let before = |position| locations.partition_point(|at| at.position() < position);
-        return Ok(locations[before(range.start)..before(range.end)].to_vec());
+        let first = locations.partition_point(|at| end_of(at) <= range.start);
+        let next = locations.partition_point(|at| at.position() < range.end);
+        return Ok(locations[first..next].to_vec());
     }
     let sealed = segment.sealed().ok_or_else(|| segment.corrupt())?;
     let mut segment_index = sealed.segment_index();
@@ -396,15 +418,16 @@ fn locations_in<F: StorageFile>(
     let mut high = sealed.footer.entries;
     while low < high {
         let middle = low.midpoint(high);
-        match nth(middle)?.position() < range.start {
-            true => low = middle + 1,
-            false => high = middle,
+        if end_of(&nth(middle)?) <= range.start {
+            low = middle + 1;
+        } else {
+            high = middle;
         }
     }
     let mut locations = Vec::new();
     for number in low..sealed.footer.entries {
         let location = nth(number)?;
-        if !range.contains(&location.position()) {
+        if location.position() >= range.end {
             break;
         }
         if end_of(&location) > sealed.footer.entries_end {

@@ -45,22 +45,23 @@ impl<S: Storage> Snapshot<S> {
 }
 
 impl<F: StorageFile> CapturedFile<F> {
-    /// Reads a range, and verifies the chunks that start in it.
+    /// Reads a range, and verifies the chunks that reach into it.
     pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
-        let before = |position| self.chunks.partition_point(|at| at.offset < position);
-        let chunks = &self.chunks[before(range.start)..before(range.end)];
+        let first = self.chunks.partition_point(|at| at.end() <= range.start);
+        let next = self.chunks.partition_point(|at| at.offset < range.end);
+        let chunks = &self.chunks[first..next];
+        let start = chunks.first().map_or(range.start, |at| at.offset.min(range.start));
         let end = chunks.iter().map(ChunkLocation::end).fold(range.end, u64::max);
-        let mut bytes = vec![0; (end - range.start) as usize];
-        read_exact_at(&self.file, range.start, &mut bytes)?;
+        let mut bytes = vec![0; (end - start) as usize];
+        read_exact_at(&self.file, start, &mut bytes)?;
         for chunk in chunks {
-            let stored = &bytes[(chunk.offset - range.start) as usize..][..chunk.bytes as usize];
+            let stored = &bytes[(chunk.offset - start) as usize..][..chunk.bytes as usize];
             if crc32fast::hash(stored) != chunk.crc {
                 let text = format!("the chunk at byte {} fails its checksum", chunk.offset);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }
-        bytes.truncate((range.end - range.start) as usize);
-        Ok(bytes.into())
+        Ok(Bytes::from(bytes).slice((range.start - start) as usize..(range.end - start) as usize))
     }
 }
 

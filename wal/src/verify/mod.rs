@@ -4,6 +4,7 @@
 //! Salvage writes one manifest record for each loss that the operator accepts, and deletes nothing.
 
 mod dump;
+pub(crate) mod joins;
 mod lenient;
 mod walk;
 

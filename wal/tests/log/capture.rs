@@ -5,11 +5,13 @@ use std::io::ErrorKind;
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{Storage, StorageFile};
 use millpond_wal::{
-    Capture, ExtendEnd, IndexRange, Log, LogIndex, Payload, Rebuild, set_store_id, verify,
+    Capture, ExtendEnd, IndexRange, JoinCheck, JoinDefect, Log, LogIndex, Options, Payload,
+    Rebuild, set_store_id, verify,
 };
 
 use crate::support::{
-    append, cover, expect_record, files, keep, open, pack, place, snapshot, stamp_of, unlink,
+    append, cover, expect_record, files, keep, open, options, pack, place, snapshot, stamp_of,
+    unlink,
 };
 
 const BYTES: usize = 10_000;
@@ -211,6 +213,8 @@ fn corruption_fails_a_read_unless_a_snapshot_covers_it() {
     file.write_at(9_000, b"damage").unwrap();
     file.sync_data().unwrap();
     assert_eq!(capture(&log).read(0, 0..8192).unwrap_err().kind(), ErrorKind::InvalidData);
+    // No entry starts in the range that has the damage.
+    assert_eq!(capture(&log).read(0, 8192..12_288).unwrap_err().kind(), ErrorKind::InvalidData);
 
     snapshot(&mut log, b"state");
     let captured = capture(&log);
@@ -219,4 +223,80 @@ fn corruption_fails_a_read_unless_a_snapshot_covers_it() {
     let file = storage.open(&captured.parts()[0].file).unwrap();
     file.write_at(4096, b"S").unwrap();
     assert_eq!(captured.read(0, 0..8192).unwrap_err().kind(), ErrorKind::InvalidData);
+}
+
+/// Returns a replica with four entries. It has stored the first alone, and the others in writes of `batch`.
+fn replica(writer_id: [u8; 16], batch: usize) -> Log<SimStorage> {
+    let mut log = Log::open(SimStorage::new(1), Options { writer_id, ..options() }).unwrap().log;
+    log.replay(|_, _| Ok::<(), ()>(())).unwrap();
+    log.save_replica(LogIndex::NONE, Vec::new()).unwrap();
+    let payloads = [1, 2, 3, 4].map(|stamp| {
+        let mut group = log.new_group();
+        group.push(stamp, 1, &[&[0; BYTES]]);
+        Payload::from_group(group)
+    });
+    log.append_payload(1, &payloads[0]).unwrap();
+    for write in payloads[1..].chunks(batch) {
+        log.append_payloads(write.iter().map(|payload| (1, payload))).unwrap();
+    }
+    log.set_applied(LogIndex(4));
+    log
+}
+
+/// Returns the key and the bytes of each part of the first segment.
+fn first_segment(capture: &Capture<SimStorage>) -> Vec<(u128, Vec<u8>)> {
+    let parts = capture.parts().iter().enumerate();
+    let parts = parts.filter(|(_, part)| part.file.starts_with("seg-0000000000000001"));
+    let read = |(number, part): (usize, &millpond_wal::CapturedPart)| {
+        (part.key, capture.read(number, part.range.clone()).unwrap().bytes.to_vec())
+    };
+    parts.map(read).collect()
+}
+
+#[test]
+fn replicas_share_a_key_only_for_equal_bytes() {
+    let [one, other] = [(1, 1), (2, 3)].map(|(id, batch)| replica([id; 16], batch));
+    assert_ne!(first_segment(&capture(&one))[0].0, first_segment(&capture(&other))[0].0);
+
+    // With this ID, the UUIDs are those that data format 13 gave.
+    let [one, same, other] = [1, 1, 3].map(|batch| {
+        let mut log = replica([0; 16], batch);
+        cover(&mut log);
+        first_segment(&capture(&log)).remove(0)
+    });
+    assert_eq!(one, same);
+    assert_eq!(one.1[..8192], other.1[..8192]);
+    assert_ne!(one.1, other.1);
+    assert_ne!(one.0, other.0);
+}
+
+#[test]
+fn a_join_check_finds_mixed_writers_and_corrupt_entries_however_the_bytes_are_split() {
+    let [one, other] = [1, 3].map(|batch| {
+        let mut log = replica([0; 16], batch);
+        cover(&mut log);
+        capture(&log)
+    });
+    let [(_, entries), (_, index)] = &first_segment(&one)[..] else { panic!("two parts") };
+    let [(_, other_entries), (_, other_index)] = &first_segment(&other)[..] else { panic!() };
+    let end = entries.len() as u64;
+    let last_entry = entries.len() - 12_288;
+    let mixed = [&entries[..last_entry], &other_entries[last_entry..]].concat();
+    let mut corrupt = entries.clone();
+    corrupt[last_entry + 5_000] ^= 1;
+    for piece in [4096, 8192, 1 << 20] {
+        let judge = |entries: &[u8], index: &[u8]| {
+            let new = || JoinCheck::all_of(&one.description()).unwrap().pop_first().unwrap().1;
+            // The first entry was checked earlier.
+            let mut check = new();
+            check.push(&entries[..16_384])?;
+            let mut check = new().after(check.point());
+            entries[16_384..].chunks(piece).try_for_each(|bytes| check.push(bytes))?;
+            check.finish(end, Some(&index[index.len() - 4096..]))
+        };
+        assert_eq!(judge(entries, index), Ok(()));
+        assert_eq!(judge(&mixed, other_index), Err(JoinDefect::Mixed(last_entry as u64)));
+        assert_eq!(judge(entries, other_index), Err(JoinDefect::Mixed(end)));
+        assert_eq!(judge(&corrupt, index), Err(JoinDefect::Corrupt(last_entry as u64)));
+    }
 }

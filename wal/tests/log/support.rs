@@ -19,6 +19,7 @@ pub fn options() -> Options {
         buffer_bytes_idle: 4 << 20,
         manifest_bytes: 64 << 10,
         fresh_store_id: [0xAB; 16],
+        writer_id: [0; 16],
     }
 }
 

@@ -186,7 +186,7 @@ impl Repository {
     ) -> Result<(), BackupError> {
         // Each file is synced while the next one is downloaded.
         let mut syncing = None;
-        for parts in base.parts.chunk_by(|one, other| one.file == other.file) {
+        for parts in base.files() {
             let file = Arc::new(storage.create(&parts[0].file)?);
             for part in parts {
                 self.download_part(part, &file, advance).await?;
@@ -265,6 +265,9 @@ impl Repository {
             _ if base.time == time => Ok(Selected::of(base)),
             None => Err(not_covered(time, Some(&base), None)),
             Some(later) if later.number != number + 1 => {
+                if self.is_spared(number).await {
+                    return Err(not_covered(time, Some(&base), Some(&later)));
+                }
                 let object = self.url(&backup_name(number + 1));
                 Err(BackupError::Missing { object })
             }

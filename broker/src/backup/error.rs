@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
+use millpond_wal::JoinDefect;
 
 use super::Hold;
 use super::transport::Failure;
@@ -24,6 +25,8 @@ pub enum BackupError {
     Truncated { object: String, bytes: u64, expected: u64 },
     #[error("{object} is corrupt: it fails its checksum")]
     Corrupt { object: String },
+    #[error("the pieces of {file} in {object} do not form that file: {defect}")]
+    Misfit { object: String, file: String, defect: JoinDefect },
     #[error("{object} was written by a newer Millpond; use that version")]
     NewerFormat { object: String },
     #[error("{location} holds no backup")]
@@ -108,6 +111,7 @@ impl BackupError {
         match self {
             Self::Missing { .. } | Self::Truncated { .. } | Self::Corrupt { .. } => true,
             Self::LostMessages(_) | Self::UnusableLog(_) | Self::BadObject { .. } => true,
+            Self::Misfit { .. } => true,
             Self::Source(error) => error.code == ErrorCode::Corrupt,
             _ => false,
         }
@@ -132,7 +136,11 @@ fn is_transient(error: &object_store::Error) -> bool {
 
 fn nearest(before: Option<(u64, Timestamp)>, after: Option<(u64, Timestamp)>) -> String {
     let name = |(number, time)| format!("backup {number} of {}", rfc3339(time));
+    let is_pruned = before.zip(after).is_some_and(|(before, after)| before.0 + 1 < after.0);
     let text = match (before.map(name), after.map(name)) {
+        (Some(before), Some(after)) if is_pruned => {
+            format!("those between {before} and {after} were pruned")
+        }
         (Some(before), Some(after)) => {
             format!("the broker reclaimed part of its log between {before} and {after}")
         }

@@ -8,6 +8,9 @@
 //! A writer waits only if it needs a key in a marker. A new backup hardly ever does, so a prune that is slow, fails or is
 //! killed does not hold up backups.
 //!
+//! The newest verified backup stays, however old it is. It is then *spared*, and an empty object says that the gap after it
+//! is no loss.
+//!
 //! A full disk has no room for a marker. The pruner then writes an empty file instead, which stands for all keys.
 
 use std::collections::BTreeSet;
@@ -19,7 +22,7 @@ use millpond_protocol::Timestamp;
 use object_store::ObjectMeta;
 
 use super::piece::Piece;
-use super::repository::{DATA, PENDING, PRUNING, backup_name};
+use super::repository::{DATA, PENDING, PRUNING, backup_name, spared_name};
 use super::{BackupError, Progress, Repository};
 use crate::host::random_id;
 
@@ -54,13 +57,16 @@ pub struct Pruned {
     pub kept_backups: usize,
     pub removed_objects: u64,
     pub removed_bytes: u64,
+    /// The old backup that was kept only because no later one is verified.
+    pub spared: Option<u64>,
 }
 
 /// The backups at the start of a prune.
 struct Plan {
     old: Vec<u64>,
     rest: Vec<u64>,
-    /// The keys of the backups in `rest`.
+    spared: Option<u64>,
+    /// The keys of the spared backup, and of those in `rest`.
     needed: BTreeSet<String>,
 }
 
@@ -84,10 +90,16 @@ impl Repository {
         Ok((numbers, kept))
     }
 
-    /// Removes the backups before the first of `kept`, and all pieces that the others do not need. It deletes nothing if
-    /// one of those cannot be read, or if the old ones are held. `progress` counts the backups that have been read.
-    pub async fn prune(&self, kept: &[u64], progress: Progress<'_>) -> Result<Pruned, BackupError> {
-        let plan = self.read_kept(kept, progress).await?;
+    /// Removes the backups before the first of `kept`, apart from the `verified` one, and all pieces that the others do
+    /// not need. It deletes nothing if one of those cannot be read, or if the old ones are held. `progress` counts the
+    /// backups that have been read.
+    pub async fn prune(
+        &self,
+        kept: &[u64],
+        verified: Option<u64>,
+        progress: Progress<'_>,
+    ) -> Result<Pruned, BackupError> {
+        let plan = self.read_kept(kept, verified, progress).await?;
         if !plan.old.is_empty() {
             self.check_not_held().await?;
         }
@@ -98,11 +110,17 @@ impl Repository {
     pub async fn prune_accepting_loss(
         &self,
         kept: &[u64],
+        verified: Option<u64>,
         progress: Progress<'_>,
     ) -> Result<Pruned, BackupError> {
-        let pruned = self.remove(self.read_kept(kept, progress).await?).await?;
+        let pruned = self.remove(self.read_kept(kept, verified, progress).await?).await?;
         self.release_hold().await?;
         Ok(pruned)
+    }
+
+    /// Returns whether the backups directly after this one were pruned before it.
+    pub(super) async fn is_spared(&self, number: u64) -> bool {
+        self.head(&spared_name(number)).await.is_ok()
     }
 
     /// Fails if a pruner may delete one of `keys`. `claim` is the object that the caller has just written.
@@ -155,19 +173,35 @@ impl Repository {
         Ok(oldest_kept)
     }
 
-    async fn read_kept(&self, kept: &[u64], progress: Progress<'_>) -> Result<Plan, BackupError> {
+    async fn read_kept(
+        &self,
+        kept: &[u64],
+        verified: Option<u64>,
+        progress: Progress<'_>,
+    ) -> Result<Plan, BackupError> {
         let mut needed = BTreeSet::new();
         self.add_keys(kept, &mut needed, progress).await?;
-        let (old, rest) = self.add_new_backups(kept, &mut needed).await?;
-        Ok(Plan { old, rest, needed })
+        let (mut old, rest) = self.add_new_backups(kept, &mut needed).await?;
+        let spared = verified.filter(|number| old.contains(number));
+        old.retain(|&number| Some(number) != spared);
+        self.add_keys(spared.as_slice(), &mut needed, &|_, _| ()).await?;
+        Ok(Plan { old, rest, spared, needed })
     }
 
-    async fn remove(&self, Plan { old, rest, needed }: Plan) -> Result<Pruned, BackupError> {
+    async fn remove(&self, plan: Plan) -> Result<Pruned, BackupError> {
+        let Plan { old, rest, spared, needed } = plan;
         // Backups go before their pieces, so that an interruption leaves no incomplete backup. They also go before the
         // marker, which may need their space.
-        for numbers in old.chunks(DELETE_BATCH_MAX) {
-            let names: Vec<_> = numbers.iter().copied().map(backup_name).collect();
-            self.delete(&names).await?;
+        let mut names: Vec<_> = old.iter().copied().map(backup_name).collect();
+        // Only the oldest can have been spared, and only if a gap follows it.
+        let oldest = old.first().filter(|&&oldest| old.get(1) != Some(&(oldest + 1)));
+        let oldest = oldest.filter(|&&oldest| rest.first() != Some(&(oldest + 1)));
+        names.extend(oldest.copied().map(spared_name));
+        for names in names.chunks(DELETE_BATCH_MAX) {
+            self.delete(names).await?;
+        }
+        if let Some(number) = spared.filter(|&number| rest.first() != Some(&(number + 1))) {
+            self.write_empty(&spared_name(number)).await?;
         }
         let mut marker = Marker {
             repository: self,
@@ -179,7 +213,8 @@ impl Repository {
         let swept = self.sweep(&rest, needed, &mut marker).await;
         let unmarked = marker.remove().await;
         let swept = swept?;
-        unmarked.map(|()| Pruned { removed_backups: old.len(), kept_backups: rest.len(), ..swept })
+        let kept_backups = rest.len() + usize::from(spared.is_some());
+        unmarked.map(|()| Pruned { removed_backups: old.len(), kept_backups, spared, ..swept })
     }
 
     /// Deletes the pieces that are not `needed` by the backups in `rest`, by newer ones or by writers.

@@ -9,7 +9,7 @@
 //!
 //! Stored backups must stay readable, so no field may be renamed or change its meaning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use base64::Engine;
@@ -22,6 +22,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::BackupError;
 use crate::service::backup::ALLOWS_COMPRESSION;
+use crate::status::cluster_state::BackupId;
 
 const MAGIC: &str = "millpond-backup";
 const FORMAT: &str = "1";
@@ -47,6 +48,15 @@ pub struct Backup {
     /// The ranges of entries that the log had lost by the time of this backup, oldest loss first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub losses: Vec<String>,
+    /// The keys of the parts in which the broker has found corrupt entries.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) corrupt: BTreeSet<String>,
+    /// A single broker's host and data directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) place: Option<String>,
+    /// The last fresh start, after which no earlier piece was used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fresh_start: Option<BackupId>,
     pub(super) description: Base64,
     pub(super) parts: Vec<Part>,
     keys: BTreeMap<String, Base64>,
@@ -80,6 +90,9 @@ impl Backup {
             fingerprint: plan.fingerprint,
             identity: plan.identity,
             losses: plan.losses,
+            corrupt: BTreeSet::new(),
+            place: plan.place,
+            fresh_start: None,
             description: Base64(plan.description.into()),
             parts: parts.collect(),
             keys: keys.map(|(name, bytes)| (name, Base64(bytes.into()))).collect(),
@@ -96,6 +109,24 @@ impl Backup {
         self.losses.drain(..excess.min(previous.losses.len()));
         self.losses.extend(new);
         first
+    }
+
+    /// Gives the parts keys that no backup before `start` has.
+    pub(super) fn follow_fresh_start(&mut self, start: BackupId) {
+        self.fresh_start = Some(start);
+        for part in &mut self.parts {
+            let key = xxh3_128(format!("{} {}", part.key, start.number).as_bytes());
+            part.key = format!("{key:032x}");
+        }
+    }
+
+    pub(super) fn id(&self) -> BackupId {
+        BackupId { number: self.number, time: self.time }
+    }
+
+    /// Returns the parts of each file.
+    pub(super) fn files(&self) -> impl Iterator<Item = &[Part]> {
+        self.parts.chunk_by(|one, other| one.file == other.file)
     }
 
     /// Returns the size of the files that it restores. Backups share most of these bytes.

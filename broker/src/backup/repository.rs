@@ -84,7 +84,7 @@ impl Repository {
         }
     }
 
-    pub(super) async fn numbers_after(&self, after: u64) -> Result<Vec<u64>, BackupError> {
+    async fn numbers_after(&self, after: u64) -> Result<Vec<u64>, BackupError> {
         let prefix = self.path(BACKUPS);
         let offset = self.path(&backup_name(after));
         let number = |object: ObjectMeta| {
@@ -105,6 +105,16 @@ impl Repository {
             true => Err(BackupError::Empty { location: self.location.clone() }),
             false => Ok(numbers),
         }
+    }
+
+    /// Returns the number of the newest backup, or 0 if there is none. `known` is one that has existed, or 0.
+    pub(super) async fn newest_number(&self, known: u64) -> Result<u64, BackupError> {
+        let after = known.saturating_sub(1);
+        let mut numbers = self.numbers_after(after).await?;
+        if numbers.is_empty() && after > 0 {
+            numbers = self.numbers().await?;
+        }
+        Ok(numbers.last().copied().unwrap_or(0))
     }
 
     /// Lists the pieces of a part, and covers `range` with them.
@@ -255,6 +265,11 @@ impl Repository {
         removed.map_err(|error| self.place.unusable(error))
     }
 
+    /// Returns the URL of the pieces of a part.
+    pub(super) fn part_url(&self, key: &str) -> String {
+        self.url(&format!("{DATA}/{key}"))
+    }
+
     pub(super) fn url(&self, name: &str) -> String {
         format!("{}/{name}", self.location)
     }
@@ -291,6 +306,11 @@ impl Repository {
 /// Returns the name of a backup's object. The names sort as their numbers do.
 pub(super) fn backup_name(number: u64) -> String {
     format!("{BACKUPS}/{number:012}")
+}
+
+/// Returns the name of the object that excuses the gap after a backup. It needs no directory, which a full disk could refuse.
+pub(super) fn spared_name(number: u64) -> String {
+    format!("spared-{number:012}")
 }
 
 fn piece_name(key: &str, piece: &Piece) -> String {

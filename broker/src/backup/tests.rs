@@ -77,7 +77,8 @@ async fn create(repository: &Repository, source: &Fake<'_>) -> Result<u64, Backu
 
 async fn prune(repository: &Repository, keep: Keep) -> Result<Pruned, BackupError> {
     let (_, kept) = repository.plan_prune(keep).await?;
-    repository.prune(&kept, &|_, _| ()).await
+    let verified = Verifier::new(repository).newest_verified(&|_, _| ()).await?;
+    repository.prune(&kept, verified, &|_, _| ()).await
 }
 
 async fn problems(repository: &Repository) -> Vec<String> {
@@ -193,7 +194,7 @@ async fn a_new_loss_holds_the_backups_until_it_is_accepted() {
     assert!(matches!(refused, Err(BackupError::Held(_))));
     assert_eq!(repository.numbers().await.unwrap(), [1, 2, 3, 4]);
 
-    let pruned = repository.prune_accepting_loss(&[4], &|_, _| ()).await.unwrap();
+    let pruned = repository.prune_accepting_loss(&[4], None, &|_, _| ()).await.unwrap();
     assert_eq!(pruned.removed_backups, 3);
     // Another member leads, and then the one that remembers the losses again.
     assert_eq!(create_with(5, &[]).await, None);
@@ -316,4 +317,72 @@ async fn a_former_leader_needs_no_backup_once_its_successor_has_written_one() {
     let refused = last(8, None).await;
     assert!(matches!(refused, Err(BackupError::OtherWriter { .. })));
     assert_eq!(last(11, Some(10)).await.unwrap(), 2);
+}
+
+/// Overwrites every piece of the newest backup's first part.
+async fn spoil_newest(directory: &TempDir, repository: &Repository) {
+    let key = repository.select(Moment::Newest).await.unwrap().base.parts.remove(0).key;
+    for piece in directory.path().join("data").join(key).read_dir().unwrap() {
+        std::fs::write(piece.unwrap().path(), "9876543210").unwrap();
+    }
+}
+
+#[tokio::test]
+async fn pruning_keeps_the_newest_verified_backup_until_a_later_one_passes() {
+    let (directory, repository) = repository();
+    create(&repository, &fake(1, &["a"])).await.unwrap();
+    create(&repository, &fake(2, &["b"])).await.unwrap();
+    for index in [3, 4] {
+        create(&repository, &fake(index, &["c"])).await.unwrap();
+    }
+    spoil_newest(&directory, &repository).await;
+    // None is verified yet, so the prune looks for one.
+    let pruned = prune(&repository, Keep::Newest(1)).await.unwrap();
+    assert_eq!((pruned.removed_backups, pruned.kept_backups, pruned.spared), (2, 2, Some(2)));
+    assert_eq!(repository.numbers().await.unwrap(), [2, 4]);
+    let found = problems(&repository).await;
+    assert!(matches!(&found[..], [only] if only.contains("data/c/")), "{found:?}");
+    let between = repository.select(Moment::At(Timestamp(300))).await.err().unwrap();
+    assert!(between.to_string().contains("were pruned"), "{between}");
+
+    create(&repository, &fake(5, &["c"])).await.unwrap();
+    assert_eq!(prune(&repository, Keep::Newest(1)).await.unwrap().spared, None);
+    assert_eq!(repository.numbers().await.unwrap(), [5]);
+    assert_eq!(problems(&repository).await, [""; 0]);
+    assert!(!repository.is_spared(2).await);
+}
+
+#[tokio::test]
+async fn a_failed_verification_starts_the_backup_afresh_at_most_once_an_hour() {
+    const HOUR: u64 = 3_600_000_000 / 100;
+    let (directory, repository) = repository();
+    let mut verifier = Verifier::new(&repository);
+    // The index, whether the upload is then spoilt, the pieces that it needs, and whether it passes.
+    let steps = [
+        (1, true, 2, false),
+        (2, true, 2, false),
+        (HOUR, false, 0, false),
+        (HOUR + 2, false, 2, true),
+        (3 * HOUR, false, 0, true),
+    ];
+    for (index, is_spoilt, reads, passes) in steps {
+        let source = fake(index, &["a", "b"]);
+        create(&repository, &source).await.unwrap();
+        if is_spoilt {
+            spoil_newest(&directory, &repository).await;
+        }
+        verifier.verify_newest(&|_, _| ()).await.unwrap();
+        assert_eq!((source.reads.get(), verifier.failure().is_none()), (reads, passes), "{index}");
+    }
+}
+
+#[tokio::test]
+async fn a_verification_reads_only_what_was_added_since_the_last() {
+    let (directory, repository) = repository();
+    create(&repository, &fake(1, &["a"])).await.unwrap();
+    Verifier::new(&repository).verify_newest(&|_, _| ()).await.unwrap();
+    spoil_newest(&directory, &repository).await;
+    create(&repository, &fake(2, &["a", "b"])).await.unwrap();
+    let verified = Verifier::new(&repository).newest_verified(&|_, _| ()).await;
+    assert_eq!(verified.unwrap(), Some(2));
 }

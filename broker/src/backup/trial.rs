@@ -62,7 +62,7 @@ impl<'a> Trials<'a> {
     ) -> Result<Vec<String>, BackupError> {
         let segments = captured_segments(&backup.description.0).unwrap_or_default();
         let (optional, required): (Vec<_>, Vec<_>) =
-            files(&backup.parts).partition(|file| segments.get(&file[0].file) == Some(&true));
+            backup.files().partition(|file| segments.get(&file[0].file) == Some(&true));
         let mut losses = BTreeSet::new();
         let mut untried = Vec::new();
         for &file in &optional {
@@ -124,7 +124,7 @@ impl<'a> Trials<'a> {
             let end = self.intact.entry(part.key.clone()).or_default();
             *end = part.range.end.max(*end);
         }
-        for file in files(&selected.base.parts) {
+        for file in selected.base.files() {
             let own = found.iter().filter(|loss| loss.file == file[0].file);
             let descriptions = own.map(|loss| loss.description.clone());
             self.losses.insert(keys(file), descriptions.collect());
@@ -143,11 +143,6 @@ pub(super) fn continues(later: &Backup, earlier: &Backup) -> bool {
     earlier.parts.iter().all(has_bytes)
         && (segments(earlier).zip(segments(later)))
             .is_some_and(|(earlier, later)| earlier.keys().all(|file| later.contains_key(file)))
-}
-
-/// Groups parts by their file.
-fn files(parts: &[Part]) -> impl Iterator<Item = &[Part]> {
-    parts.chunk_by(|one, other| one.file == other.file)
 }
 
 fn keys(file: &[Part]) -> Vec<String> {

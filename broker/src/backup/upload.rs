@@ -3,7 +3,7 @@
 //! An attempt keeps no state of its own. After any interruption the next one finds the uploaded pieces by their names.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -27,6 +27,8 @@ const ATTEMPTS_MAX: u32 = 10;
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
 /// The most warnings that one backup reports.
 const WARNINGS_MAX: usize = 10;
+/// The shortest time between two fresh starts, each of which uploads the whole log.
+const FRESH_START_INTERVAL_MS: u64 = 3_600_000;
 
 /// A broker whose log can be read for a backup.
 #[expect(
@@ -77,6 +79,8 @@ pub struct Uploader<'a, S> {
     continued: Cell<Option<BackupId>>,
     /// Whether a loss has been found whose hold is not in the store yet.
     lacks_hold: Cell<bool>,
+    /// The keys of the parts in which the source has found corrupt entries since the last commit.
+    corrupt: RefCell<BTreeSet<String>>,
     uploaded_bytes: Cell<u64>,
     follows_keys: Cell<bool>,
     warnings: RefCell<Vec<String>>,
@@ -113,6 +117,7 @@ impl<'a, S: Source> Uploader<'a, S> {
             wanted: Cell::new(None),
             continued: Cell::new(None),
             lacks_hold: Cell::new(false),
+            corrupt: RefCell::default(),
             uploaded_bytes: Cell::new(0),
             follows_keys: Cell::new(false),
             warnings: RefCell::default(),
@@ -212,7 +217,7 @@ impl<'a, S: Source> Uploader<'a, S> {
         self.wanted.set(Some(wanted));
         if let Some(previous) = previous {
             self.check_same_log(previous, &backup, ancestor)?;
-            self.continued.set(Some(BackupId { number: previous.number, time: previous.time }));
+            self.continued.set(Some(previous.id()));
             if let Some(entries) = backup.inherit_losses(previous) {
                 self.hold(format!("entries {entries} of its log are missing or corrupt")).await?;
             }
@@ -230,6 +235,9 @@ impl<'a, S: Source> Uploader<'a, S> {
             // After a restart or a failover, the broker's clock may be behind the last capture, though never behind its
             // last entry. Restoring searches the backups by time.
             backup.time = backup.time.max(previous.time);
+            if let Some(start) = self.fresh_start(previous, backup.id()).await? {
+                backup.follow_fresh_start(start);
+            }
         }
 
         // 1. Claim the keys, and only then look for a pruner. A pruner does the reverse, so one sees the other.
@@ -274,14 +282,38 @@ impl<'a, S: Source> Uploader<'a, S> {
         if claimed_at.elapsed().unwrap_or(Duration::ZERO) > PENDING_LIFETIME / 2 {
             return Ok(Attempt::StartOver("it took more than 12 hours".to_owned()));
         }
+        let mut corrupt = self.corrupt.borrow().clone();
+        corrupt.extend(previous.iter().flat_map(|previous| previous.corrupt.iter().cloned()));
+        corrupt.retain(|key| keys.contains(&key));
+        backup.corrupt = corrupt;
         if self.newest_number().await? != after || !repository.commit(&backup).await? {
             return Ok(Attempt::StartOver("another backup was written meanwhile".to_owned()));
         }
         self.newest.set(backup.number);
+        self.corrupt.take();
         repository.write(LATEST, &backup.number).await?;
         // A writer needs no right to delete. Pruning removes a claim that is left.
         let _ = repository.delete(&[claim]).await;
         Ok(Attempt::Done(Box::new(backup)))
+    }
+
+    /// Returns the fresh start that the backup `next` follows. That is `next` itself, if one since the last has failed
+    /// its verification.
+    async fn fresh_start(
+        &self,
+        previous: &Backup,
+        next: BackupId,
+    ) -> Result<Option<BackupId>, BackupError> {
+        let last = previous.fresh_start;
+        if last.is_some_and(|last| next.time < last.time.plus_ms(FRESH_START_INTERVAL_MS)) {
+            return Ok(last);
+        }
+        let since = last.map_or(0, |last| last.number)..next.number;
+        let failure = self.repository.failed_verification().await?;
+        if failure.is_some_and(|failure| since.contains(&failure.number)) {
+            return Ok(Some(next));
+        }
+        Ok(last)
     }
 
     /// Returns the name under which to write the claim. A pruner may be deleting an old one, so its name is not used again.
@@ -376,6 +408,7 @@ impl<'a, S: Source> Uploader<'a, S> {
         // The hold comes before the piece, because a stored piece is not read again.
         if let Some(warning) = &read.warning {
             self.hold(warning.clone()).await?;
+            self.corrupt.borrow_mut().insert(part.key.clone());
         }
         if self.warnings.borrow().len() < WARNINGS_MAX {
             self.warnings.borrow_mut().extend(read.warning);
@@ -388,12 +421,7 @@ impl<'a, S: Source> Uploader<'a, S> {
 
     /// Returns the number of the newest backup, or 0 if there is none.
     async fn newest_number(&self) -> Result<u64, BackupError> {
-        let after = self.newest.get().saturating_sub(1);
-        let mut numbers = self.repository.numbers_after(after).await?;
-        if numbers.is_empty() && after > 0 {
-            numbers = self.repository.numbers().await?;
-        }
-        self.newest.set(numbers.last().copied().unwrap_or(0));
+        self.newest.set(self.repository.newest_number(self.newest.get()).await?);
         Ok(self.newest.get())
     }
 }

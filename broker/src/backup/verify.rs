@@ -177,7 +177,7 @@ impl Repository {
     }
 
     /// Returns whether a backup that was read earlier has been deleted since.
-    async fn is_pruned(&self, number: u64) -> Result<bool, BackupError> {
+    pub(super) async fn is_pruned(&self, number: u64) -> Result<bool, BackupError> {
         match self.backup(number).await {
             Err(BackupError::Missing { .. }) => Ok(true),
             Err(error) if !error.is_corruption() => Err(error),
@@ -196,7 +196,7 @@ impl Repository {
         let latest = verified.note(latest, "")?.unwrap_or(0);
         let mut expected = numbers.first().copied().unwrap_or(latest);
         for number in numbers.iter().copied().chain([latest + 1]) {
-            if expected < number {
+            if expected < number && !self.is_spared(expected.saturating_sub(1)).await {
                 let object = self.url(&backup_name(expected));
                 let others = match number - expected - 1 {
                     0 => String::new(),

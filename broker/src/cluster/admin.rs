@@ -57,6 +57,21 @@ impl ClusterAdmin for Node {
         Box::pin(survey::refresh(self))
     }
 
+    fn can_be_repaired(&self) -> bool {
+        let voters: Vec<_> = self.metrics().membership_config.voter_ids().collect();
+        let mut others = voters.iter().filter(|&&id| id != self.context.id);
+        others.clone().count() > voters.len() / 2
+            && others.any(|&id| !self.context.peer(id).needs_repair)
+    }
+
+    fn is_corrupt(&self) -> bool {
+        self.context.corruption.lock().is_some()
+    }
+
+    fn mark_corrupt(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.context.set_corrupt(true))
+    }
+
     fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Tunnel>> {
         Box::pin(tunnel::open(&self.raft, &self.context, address))
     }

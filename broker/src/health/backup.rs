@@ -12,7 +12,7 @@ use crate::status::finding::{Finding, Kind};
 
 /// A backup with a very short target is behind only after this time.
 const BACKUP_LAG_MIN: Duration = Duration::from_secs(10);
-/// How long lost backups are reported. They never return, so nothing else would end the finding.
+/// How long lost and replaced backups are reported. They never return, so nothing else would end the finding.
 const LOSS_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
 /// Returns the notice for a bucket with versioning. Its lifecycle rules cannot be read, so it stays once the rule exists.
@@ -38,6 +38,17 @@ pub(super) struct Backups {
     /// Why this follower cannot read its leader's backup.
     unshared: Option<String>,
     is_versioned: bool,
+    unverified: Option<FailedBackup>,
+    /// The backup that has outlasted its period, because no later one is verified.
+    spared: Option<u64>,
+}
+
+/// The last backup that has failed its verification.
+struct FailedBackup {
+    number: u64,
+    problem: String,
+    /// When a later one first passed.
+    replaced_at: Option<Instant>,
 }
 
 impl Health {
@@ -46,20 +57,62 @@ impl Health {
         self.inner.observed.lock().backups.newest = backup;
     }
 
-    /// Reports that `location` has this backup, from which the broker's log does not descend. `None` ends the finding.
-    pub(crate) fn set_data_lost(&self, found: Option<(&str, BackupId)>) {
-        let finding = found.map(|(location, BackupId { number, time })| {
-            Kind::DataLost.finding(
-                &format!(
-                    "this broker has started on an empty or outdated data directory: it lacks jobs that are in backup {number} of {} at {location}, and its own are not backed up",
-                    rfc3339(time)
-                ),
-                &format!(
-                    "if the right volume is not mounted, mount it; if it is lost, run `millpond backup restore --from {location} --data NEW_DIR` and start on that directory with a new prefix in `backup.to`, or without a shell, start with `--restore-from {location}`, a new data directory and a new prefix; to go on without those jobs, or if they are another broker's, only set a new prefix"
-                ),
-            )
-        });
-        self.inner.observed.lock().backups.data_lost = finding;
+    /// Ends the findings that only a leader can keep up to date.
+    pub(crate) fn stop_leading_backups(&self) {
+        let backups = &mut self.inner.observed.lock().backups;
+        *backups = Backups { lost: backups.lost.take(), ..Backups::default() };
+        self.metrics.backup.succeeded(BackupStep::Verify);
+    }
+
+    /// Reports that `location` has this backup, from which the broker's log does not descend.
+    pub(crate) fn data_lost(&self, location: &str, BackupId { number, time }: BackupId) {
+        let finding = Kind::DataLost.finding(
+            &format!(
+                "this broker has started on an empty or outdated data directory: it lacks jobs that are in backup {number} of {} at {location}, and its own are not backed up",
+                rfc3339(time)
+            ),
+            &format!(
+                "if the right volume is not mounted, mount it; if it is lost, run `millpond backup restore --from {location} --data NEW_DIR` and start on that directory with a new prefix in `backup.to`, or without a shell, start with `--restore-from {location}`, a new data directory and a new prefix; to go on without those jobs, or if they are another broker's or a copy's, only set a new prefix"
+            ),
+        );
+        self.inner.observed.lock().backups.data_lost = Some(finding);
+    }
+
+    /// Reports that the newest backup at `location` is of another copy of the data directory, which is at `place`.
+    pub(crate) fn backups_taken_over(&self, location: &str, backup: BackupId, place: &str) {
+        let finding = Kind::DataLost.finding(
+            &format!(
+                "backup {} of {} at {location} was written by another copy of this data directory, at {place}; the two differ, and this broker's jobs are not backed up",
+                backup.number,
+                rfc3339(backup.time)
+            ),
+            "if this broker is the original, keep its directory and set a new prefix in `backup.to`, because the newest backups there are the copy's; if the other is the original, this directory is outdated, so stop this broker and see \"The volume is lost\" in the manual",
+        );
+        self.inner.observed.lock().backups.data_lost = Some(finding);
+    }
+
+    pub(crate) fn end_data_lost(&self) {
+        self.inner.observed.lock().backups.data_lost = None;
+    }
+
+    /// Reports that the newest backup has failed its verification.
+    pub(crate) fn backup_unverified(&self, number: u64, problem: &str) {
+        let failed = FailedBackup { number, problem: problem.to_owned(), replaced_at: None };
+        self.inner.observed.lock().backups.unverified = Some(failed);
+    }
+
+    /// Notes that the newest backup has passed its verification.
+    pub(crate) fn backup_verified(&self) {
+        if let Some(failed) = &mut self.inner.observed.lock().backups.unverified {
+            failed.replaced_at.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Notes that only the `spared` backup is left before `first_kept`.
+    pub(crate) fn backups_pruned(&self, first_kept: u64, spared: Option<u64>) {
+        let backups = &mut self.inner.observed.lock().backups;
+        backups.spared = spared;
+        backups.unverified.take_if(|it| it.replaced_at.is_some() && it.number < first_kept);
     }
 
     pub(crate) fn set_backups_held(&self, findings: Vec<Finding>) {
@@ -103,6 +156,12 @@ impl Health {
                 "unless this is its first upload, check the store and the bandwidth to it",
             ));
         }
+        found.extend(backup.failure(BackupStep::Verify).map(|error| {
+            Kind::BackupFailing.finding(
+                &format!("the newest backup could not be read back ({error})"),
+                "fix the cause, because nothing is pruned without that check",
+            )
+        }));
         found.extend(backup.failure(BackupStep::Prune).map(|error| {
             Kind::BackupFailing.finding(
                 &format!("old backups could not be pruned ({error})"),
@@ -116,6 +175,13 @@ impl Backups {
     fn check(&self, found: &mut Vec<Finding>) {
         found.extend(self.data_lost.clone());
         found.extend(self.held.iter().cloned());
+        found.extend(self.unverified.as_ref().and_then(FailedBackup::finding));
+        found.extend(self.spared.map(|number| {
+            Kind::ErasureOverdue.finding(
+                &format!("removed messages may be in backup {number} beyond backup.keep_ms, because no later backup is known to restore"),
+                "see the finding backup_failing; the first prune after a verified backup deletes it",
+            )
+        }));
         found.extend(self.is_versioned.then(versioned_bucket));
         if let Some((numbers, at)) = &self.lost
             && at.elapsed() < LOSS_REPORTED_FOR
@@ -133,5 +199,22 @@ impl Backups {
                 "give all members one bucket, or one directory on a file system that they share",
             )
         }));
+    }
+}
+
+impl FailedBackup {
+    fn finding(&self) -> Option<Finding> {
+        let Self { number, problem, replaced_at } = self;
+        let remedy = match replaced_at {
+            None => {
+                "check the store; the backup starts afresh by itself, at most once an hour, and the newest verified one is kept"
+            }
+            Some(at) if at.elapsed() < LOSS_REPORTED_FOR => {
+                "a later backup is intact; check the store, and run `millpond backup verify` to see which earlier ones are not"
+            }
+            Some(_) => return None,
+        };
+        let problem = format!("backup {number} cannot be restored ({problem})");
+        Some(Kind::BackupFailing.finding(&problem, remedy))
     }
 }

@@ -3,8 +3,11 @@
 //! A capture keeps files that the log has given up. It is ended when all captures together keep more than
 //! `backup.pinned_bytes`, when the disk is low, or when it is no longer read. Its backup then starts over with a new
 //! capture, and keeps what it has uploaded. No commit ever waits for a capture.
+//!
+//! A cluster member that can be repaired never supplies corrupt bytes. It fails the read, and has itself repaired.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,9 +15,9 @@ use bytes::Bytes;
 use millpond_protocol::call::{
     BACKUP_READ_BYTES_MAX, BackupBytes, BackupPart, BackupPlan, BeginBackup, ReadBackup,
 };
-use millpond_protocol::{ErrorCode, WireError};
+use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use millpond_queue::Level;
-use millpond_wal::storage::DirStorage;
+use millpond_wal::storage::{DirStorage, is_out_of_descriptors};
 use millpond_wal::{Capture, LogIndex};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -24,6 +27,8 @@ use super::Context;
 use super::access::auth::Caller;
 use super::access::rights::{self, Need};
 use super::cluster::Cluster;
+use crate::bodies::retries::ReadRetries;
+use crate::host::platform::read_proc;
 use crate::host::random_id;
 use crate::host::small_file::read_if_exists;
 use crate::runner::thread::ControlMessage;
@@ -59,6 +64,28 @@ struct OpenCapture {
     /// `None` for the last backup of a member that no longer leads.
     serving: Option<Serving>,
     used: Instant,
+}
+
+/// The reason why a capture could not be made or read.
+enum ReadFailure {
+    /// The log's bytes are corrupt, or the disk cannot read them.
+    Disk(io::Error),
+    Other(WireError),
+}
+
+impl From<WireError> for ReadFailure {
+    fn from(error: WireError) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl From<ReadFailure> for WireError {
+    fn from(failure: ReadFailure) -> Self {
+        match failure {
+            ReadFailure::Disk(error) => unreadable(&error),
+            ReadFailure::Other(error) => error,
+        }
+    }
 }
 
 impl Captures {
@@ -118,11 +145,26 @@ pub async fn begin_last(context: &Context, call: BeginBackup) -> Result<BackupPl
     capture(context, call, context.cluster.serving_now()).await
 }
 
+/// Returns a single broker's host and data directory, which tell it from a copy that runs elsewhere.
+pub fn place(context: &Context) -> Option<String> {
+    let data = std::path::absolute(&context.config.data).ok()?;
+    let place = format!("{}:{}", read_proc("sys/kernel/hostname").trim(), data.display());
+    context.cluster.members().is_none().then_some(place)
+}
+
 async fn capture(
     context: &Context,
     call: BeginBackup,
     serving: Option<Serving>,
 ) -> Result<BackupPlan, WireError> {
+    or_repair(context, || try_capture(context, &call, serving)).await
+}
+
+async fn try_capture(
+    context: &Context,
+    call: &BeginBackup,
+    serving: Option<Serving>,
+) -> Result<BackupPlan, ReadFailure> {
     let stopped = || WireError::new(ErrorCode::Recovering, "the broker is shutting down");
     // The level never falls, so the capture has at least this one.
     let level = context.shard.inspect(|shard| shard.engine().level()).await;
@@ -136,39 +178,27 @@ async fn capture(
     sent.map_err(|_| stopped())?;
     let (capturing, time) = response.await.map_err(|_| stopped())?;
     let capturing = capturing.map_err(|error| unreadable(&error))?;
-    let keys_in = call.with_keys.then(|| tls::directory(&context.config.data));
+    let previous_index = call.previous_index;
     let (capture, mut plan) = on_disk(move || {
         let capture = capturing.run()?;
-        let mut keys = Vec::new();
-        for name in KEY_FILES {
-            let bytes = keys_in.as_ref().map(|directory| read_if_exists(&directory.join(name)));
-            keys.extend(bytes.transpose()?.flatten().map(|bytes| (name.to_owned(), bytes.into())));
-        }
-        let parts = capture.parts().iter().map(|part| BackupPart {
-            file: part.file.clone(),
-            key: format!("{:032x}", part.key),
-            start: part.range.start,
-            end: part.range.end,
-        });
-        let plan = BackupPlan {
-            capture: random_id(),
-            store_id: Bytes::copy_from_slice(&capture.store_id()),
-            index: capture.index().0,
-            time,
-            fingerprint: capture.fingerprint(capture.index()),
-            previous_fingerprint: capture.fingerprint(LogIndex(call.previous_index)),
-            description: [&capture.description(), suffix].concat().into(),
-            parts: parts.collect(),
-            keys,
-            losses: capture.losses().iter().map(ToString::to_string).collect(),
-            ..BackupPlan::default()
-        };
+        let plan = plan_of(&capture, LogIndex(previous_index), time, suffix);
         Ok((capture, plan))
     })
     .await?;
+    // The other members may have what this one has lost, and then the backups need no hold.
+    let cluster = &context.cluster;
+    if !plan.losses.is_empty() && cluster.is_corrupt() && cluster.can_be_repaired() {
+        return Err(being_repaired("part of its log is lost").into());
+    }
+    plan.place = place(context);
+    if call.with_keys {
+        // A repair would not replace these files, so their errors start none.
+        let directory = tls::directory(&context.config.data);
+        plan.keys = on_disk(move || read_keys(&directory)).await.map_err(WireError::from)?;
+    }
 
     // An entry's identity never changes, so it can be read after the capture.
-    let indexes = [plan.index, call.previous_index].map(millpond_protocol::LogIndex);
+    let indexes = [plan.index, previous_index].map(millpond_protocol::LogIndex);
     let identities = context.shard.inspect(move |shard| {
         indexes.map(|index| shard.engine().identity_at(index).map(|identity| identity.0))
     });
@@ -193,6 +223,42 @@ async fn capture(
     Ok(plan)
 }
 
+/// Describes a capture. It reads from the disk. `suffix` ends the description.
+pub(crate) fn plan_of(
+    capture: &Capture<DirStorage>,
+    previous: LogIndex,
+    time: Timestamp,
+    suffix: &[u8],
+) -> BackupPlan {
+    let parts = capture.parts().iter().map(|part| BackupPart {
+        file: part.file.clone(),
+        key: format!("{:032x}", part.key),
+        start: part.range.start,
+        end: part.range.end,
+    });
+    BackupPlan {
+        capture: random_id(),
+        store_id: Bytes::copy_from_slice(&capture.store_id()),
+        index: capture.index().0,
+        time,
+        fingerprint: capture.fingerprint(capture.index()),
+        previous_fingerprint: capture.fingerprint(previous),
+        description: [&capture.description(), suffix].concat().into(),
+        parts: parts.collect(),
+        losses: capture.losses().iter().map(ToString::to_string).collect(),
+        ..BackupPlan::default()
+    }
+}
+
+fn read_keys(directory: &Path) -> io::Result<Vec<(String, Bytes)>> {
+    let mut keys = Vec::new();
+    for name in KEY_FILES {
+        let bytes = read_if_exists(&directory.join(name))?;
+        keys.extend(bytes.map(|bytes| (name.to_owned(), bytes.into())));
+    }
+    Ok(keys)
+}
+
 /// Reads bytes of a capture.
 pub async fn read(context: &Context, call: ReadBackup) -> Result<BackupBytes, WireError> {
     if call.bytes > BACKUP_READ_BYTES_MAX {
@@ -202,6 +268,10 @@ pub async fn read(context: &Context, call: ReadBackup) -> Result<BackupBytes, Wi
         );
         return Err(WireError::new(ErrorCode::TooLarge, text));
     }
+    or_repair(context, || try_read(context, call.clone())).await
+}
+
+async fn try_read(context: &Context, call: ReadBackup) -> Result<BackupBytes, ReadFailure> {
     let ended = || {
         let text = "the broker released the backup's files: it restarted or lost its leadership, its disk is low, or the \
                     upload fell more than `backup.pinned_bytes` behind";
@@ -214,12 +284,17 @@ pub async fn read(context: &Context, call: ReadBackup) -> Result<BackupBytes, Wi
         });
     let (capture, serving) = found.ok_or_else(ended)?;
     let index = capture.index();
+    let can_be_repaired = context.cluster.can_be_repaired();
     let read = on_disk(move || {
         let part = call.part as usize;
         let read = capture.read(part, call.start..call.start.saturating_add(call.bytes.into()))?;
         capture.release_before(part);
+        let file = &capture.parts()[part].file;
+        if let Some(entries) = read.corrupt.filter(|_| can_be_repaired) {
+            let text = format!("entries {entries} in {file} are corrupt");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
         let warning = read.corrupt.map(|entries| {
-            let file = &capture.parts()[part].file;
             format!(
                 "entries {entries} in {file} are corrupt on the broker's disk, and so in the backup"
             )
@@ -236,10 +311,36 @@ pub async fn read(context: &Context, call: ReadBackup) -> Result<BackupBytes, Wi
             position.is_ok_and(|(applied, _)| applied == index)
         }
     };
-    match is_same_log {
-        true => read,
-        false => Err(ended()),
+    if !is_same_log {
+        return Err(ended().into());
     }
+    read
+}
+
+/// Repeats a read that a repairable member's disk fails, and has the member repaired if the failure lasts.
+async fn or_repair<T, F>(context: &Context, mut read: impl FnMut() -> F) -> Result<T, WireError>
+where
+    F: Future<Output = Result<T, ReadFailure>>,
+{
+    let mut retries = ReadRetries::default();
+    loop {
+        let cause = match read().await {
+            Err(ReadFailure::Disk(error)) if context.cluster.can_be_repaired() => error.to_string(),
+            read => return Ok(read?),
+        };
+        if !retries.wait_after(cause.clone()).await {
+            tracing::error!(cause, "this member's data is corrupt and needs to be repaired");
+            context.cluster.mark_corrupt().await;
+            return Err(being_repaired(&cause));
+        }
+    }
+}
+
+fn being_repaired(cause: &str) -> WireError {
+    let text = format!(
+        "the leader cannot read its log for a backup ({cause}); it hands over to be repaired, so try again shortly"
+    );
+    WireError::new(ErrorCode::Recovering, text)
 }
 
 /// Ends the captures that cost too much, for as long as the broker runs.
@@ -289,9 +390,16 @@ async fn yield_to_publishers(context: &Context, bytes: u32) {
 
 async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, WireError> {
-    let done = spawn_blocking(work).await.map_err(io::Error::other);
-    done.flatten().map_err(|error| unreadable(&error))
+) -> Result<T, ReadFailure> {
+    let done = spawn_blocking(work).await.map_err(|error| unreadable(&io::Error::other(error)))?;
+    done.map_err(|error| {
+        let is_request =
+            matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::NotFound);
+        if is_request || is_out_of_descriptors(&error) {
+            return unreadable(&error).into();
+        }
+        ReadFailure::Disk(error)
+    })
 }
 
 fn unreadable(error: &io::Error) -> WireError {

@@ -61,6 +61,11 @@ pub trait ClusterAdmin: Send + Sync {
     fn confirm_leadership(&self) -> BoxFuture<'_, ()>;
     /// Has the other members measure their disks and report anew.
     fn refresh_reports(&self) -> BoxFuture<'_, ()>;
+    /// Returns whether the other voters can spare this member, and one of them may have an intact log.
+    fn can_be_repaired(&self) -> bool;
+    fn is_corrupt(&self) -> bool;
+    /// Has this member hand over, and replace its log as soon as the leader allows that.
+    fn mark_corrupt(&self) -> BoxFuture<'_, ()>;
     /// Opens a tunnel to the member that clients know as `address`.
     fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Tunnel>>;
     /// Waits for a tunnel from another member.
@@ -195,6 +200,20 @@ impl Cluster {
                 .to_owned(),
         };
         WireError::new(ErrorCode::Recovering, text)
+    }
+
+    /// Returns whether this is a member whose log another one may be able to replace.
+    pub(super) fn can_be_repaired(&self) -> bool {
+        self.admin.as_ref().is_some_and(|member| member.can_be_repaired())
+    }
+
+    /// Returns whether this is a member that waits for a repair.
+    pub(super) fn is_corrupt(&self) -> bool {
+        self.admin.as_ref().is_some_and(|member| member.is_corrupt())
+    }
+
+    pub(super) async fn mark_corrupt(&self) {
+        OptionFuture::from(self.admin.as_ref().map(|member| member.mark_corrupt())).await;
     }
 
     /// Returns `None` on a single broker, which never hands over.

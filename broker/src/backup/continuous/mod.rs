@@ -1,13 +1,15 @@
 //! The continuous backup: a thread of low priority that writes a backup whenever the log has changed and one is due.
 //!
 //! It shares nothing with the path of an acknowledgement but the disk. In a cluster, only the leader's thread writes.
-//! The same thread does the `pruning`, and no backup waits for that. A `follower` checks that it sees the leader's backups.
+//! The same thread does the `verifying` and the `pruning`, and no backup waits for those.
+//! A `follower` checks that it sees the leader's backups.
 //! A graceful shutdown ends with a `last` backup. If the location refuses this log, `loss` finds out whether data is missing.
 
 mod follower;
 mod last;
 mod loss;
 mod pruning;
+mod verifying;
 
 use std::io;
 use std::sync::Arc;
@@ -18,11 +20,11 @@ use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
 use millpond_wal::LogIndex;
 use tokio::sync::{Notify, oneshot};
 
+use self::verifying::Verifying;
 use crate::backup::{Backup, BackupError, Location, Repository, Source, Trust, Uploader};
 use crate::config::BackupConfig;
 use crate::observe::metrics::BackupStep;
 use crate::service::{Context, backup};
-use crate::status::cluster_state::BackupId;
 
 /// The longest time between two looks at the log.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -32,6 +34,8 @@ const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
 const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often a directory is checked for the newest backup. Requests to a bucket cost money, and follow `backup.lag_ms`.
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two verifications, in units of `backup.lag_ms`. Four backups then share the requests of one.
+const LAGS_PER_VERIFICATION: u32 = 2;
 /// The nice value of the backup's threads.
 const NICENESS: i32 = 10;
 
@@ -160,12 +164,7 @@ impl Writer {
             self.served_until = LogIndex(u64::MAX);
             tokio::select! {
                 () = self.serve() => return,
-                _ = context.cluster.ended(serving) => {
-                    context.health.set_newest_backup(None);
-                    context.health.set_data_lost(None);
-                    context.health.set_backups_held(Vec::new());
-                    context.health.set_backup_versioned(false);
-                }
+                _ = context.cluster.ended(serving) => context.health.stop_leading_backups(),
             }
             let Ok((index, _)) = context.shard.inspect(|shard| shard.log_position()).await else {
                 return;
@@ -182,7 +181,7 @@ impl Writer {
         }
     }
 
-    /// Writes and prunes backups until the shard has stopped.
+    /// Writes, verifies and prunes backups until the shard has stopped.
     async fn serve(&mut self) {
         let context = self.context.clone();
         let repository = loop {
@@ -193,15 +192,23 @@ impl Writer {
         };
         let interval = self.check_interval();
         let checked = Notify::new();
+        let verifying = Verifying::new(&context, &repository);
+        let pause = self.lag.saturating_mul(LAGS_PER_VERIFICATION);
         tokio::select! {
-            () = Box::pin(self.write_when_due(&repository, &checked)) => {}
-            () = Box::pin(pruning::run(&context, &repository, interval, &checked)) => {}
+            () = Box::pin(self.write_when_due(&repository, &checked, &verifying)) => {}
+            () = Box::pin(verifying.run(pause)) => {}
+            () = Box::pin(pruning::run(&context, &repository, interval, &checked, &verifying)) => {}
         }
     }
 
     /// Writes backups until the shard has stopped, and notifies `checked` of each attempt after which the older ones
     /// may be pruned.
-    async fn write_when_due(&mut self, repository: &Repository, checked: &Notify) {
+    async fn write_when_due(
+        &mut self,
+        repository: &Repository,
+        checked: &Notify,
+        verifying: &Verifying<'_>,
+    ) {
         let context = self.context.clone();
         let uploader =
             Uploader::new(repository, Local::serving(&context)).with_keys(self.config.with_keys);
@@ -228,6 +235,9 @@ impl Writer {
                     // This restores a directory's permissions. If it fails, the backup fails too and says why.
                     let _ = Repository::create(&self.location);
                 }
+            }
+            if verifying.wants_backup.take() {
+                next_listing = began;
             }
             let is_stored =
                 began < next_listing && last.as_ref().is_some_and(|last| last.index == index);
@@ -260,14 +270,13 @@ impl Writer {
                     continue;
                 }
             };
-            context.health.set_data_lost(None);
+            context.health.end_data_lost();
             context.metrics.backup.set_stored_until(began);
             context.metrics.backup.completed();
             self.stored = Stored::of(&created.backup);
             self.is_refused = false;
             let number = created.backup.number;
-            let time = created.backup.time;
-            context.health.set_newest_backup(Some(BackupId { number, time }));
+            context.health.set_newest_backup(Some(created.backup.id()));
             next_check = Instant::now() + self.check_interval();
             if let Some(last) = last.as_ref().filter(|last| last.number >= number) {
                 context.health.backups_lost(number..=last.number);
@@ -286,6 +295,7 @@ impl Writer {
                 context.health.set_backup_versioned(is_versioned);
             }
             checked.notify_one();
+            verifying.checked.notify_one();
         }
     }
 

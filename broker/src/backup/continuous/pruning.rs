@@ -7,6 +7,7 @@ use millpond_protocol::Timestamp;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::verifying::Verifying;
 use crate::backup::{BackupError, Hold, Keep, Repository};
 use crate::observe::metrics::BackupStep;
 use crate::service::Context;
@@ -27,6 +28,7 @@ pub(super) async fn run(
     repository: &Repository,
     hold_interval: Duration,
     checked: &Notify,
+    verifying: &Verifying<'_>,
 ) {
     let period = context.config.backup.keep_ms.map(Duration::from_millis);
     let mut is_wanted = false;
@@ -37,7 +39,7 @@ pub(super) async fn run(
         }
         if let Some(period) = period.filter(|_| is_wanted && Instant::now() >= due) {
             is_wanted = false;
-            let wait = prune(context, repository, period).await;
+            let wait = prune(context, repository, verifying, period).await;
             due = Instant::now() + wait;
         }
         tokio::select! {
@@ -48,24 +50,33 @@ pub(super) async fn run(
 }
 
 /// Prunes once, reports the outcome, and returns the time until the next prune.
-async fn prune(context: &Context, repository: &Repository, period: Duration) -> Duration {
+async fn prune(
+    context: &Context,
+    repository: &Repository,
+    verifying: &Verifying<'_>,
+    period: Duration,
+) -> Duration {
     let metrics = &context.metrics.backup;
     // A prune that failed may have deleted the old backups, but not their data. That may be why the store is full.
     let steps = [BackupStep::Prune, BackupStep::Write];
     let has_failed = steps.into_iter().any(|step| metrics.failure(step).is_some());
     let pruning = async {
         let (old, kept) = repository.plan_prune(Keep::Period(period)).await?;
+        let mut spared = None;
         if has_failed || !old.is_empty() {
-            let pruned = repository.prune(&kept, &|_, _| ()).await?;
+            let verified = if old.is_empty() { None } else { verifying.newest_verified().await? };
+            let pruned = repository.prune(&kept, verified, &|_, _| ()).await?;
+            spared = pruned.spared;
             let backups = pruned.removed_backups;
             tracing::info!(backups, bytes = pruned.removed_bytes, "pruned old backups");
         }
+        context.health.backups_pruned(kept[0], spared);
         Ok::<(), BackupError>(())
     };
     let interval = INTERVAL_MAX.min(period / PRUNES_PER_PERIOD);
     match pruning.await {
         Ok(()) => {
-            metrics.pruned();
+            metrics.succeeded(BackupStep::Prune);
             interval
         }
         // The hold was placed meanwhile, and has its own finding.

@@ -71,6 +71,7 @@ pub async fn restore_once(
         tracing::warn!("{warning}");
     }
     tracing::info!(backup, %time, has_keys = selected.base.has_keys(), "the backup is restored");
+    tracing::warn!("nothing prunes {from} now, so erased jobs stay there until you delete it");
     Ok(())
 }
 

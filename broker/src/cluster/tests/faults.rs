@@ -1,15 +1,19 @@
-//! Random faults under a steady load. `MILLPOND_MEMBERS_SEED` sets the first seed, and `MILLPOND_MEMBERS_RUNS` their number.
+//! Random faults under a steady load, with backups. `MILLPOND_MEMBERS_SEED` sets the first seed, and `MILLPOND_MEMBERS_RUNS` their number.
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
+use super::backups::Backups;
 use super::network::Random;
 use super::world::{World, until};
 use super::{MS, SECOND, T};
 use crate::shard::member::EntryId;
 
 const FAULTS_PER_RUN: usize = 12;
+/// The number of entries that are proposed at once, so that a slower member stores several with one write.
+const BURST: usize = 3;
 
 #[test]
 fn no_faults_lose_an_entry_stop_a_member_or_keep_a_healed_cluster_from_serving() {
@@ -30,6 +34,7 @@ async fn run(seed: u64) {
     let mut random = Random::new(seed);
     let mut acknowledged = Vec::<EntryId>::new();
     let mut leaders = BTreeMap::new();
+    let mut backups = Backups::new();
     for _ in 0..FAULTS_PER_RUN {
         inject(&mut world, &hosts, &mut random).await;
         for _ in 0..1 + random.below(12) {
@@ -40,7 +45,11 @@ async fn run(seed: u64) {
                     assert_eq!(first, host, "term {term} has two leaders");
                 }
                 if world.is_serving(host) {
-                    acknowledged.extend(world.try_commit(host, T).await);
+                    let commits = join_all((0..BURST).map(|_| world.try_commit(host, T))).await;
+                    acknowledged.extend(commits.iter().flatten());
+                    if commits.iter().all(Option::is_some) && random.below(2) == 0 {
+                        backups.create(&world, host, &acknowledged).await;
+                    }
                 }
             }
             sleep(T / 2).await;
@@ -51,6 +60,8 @@ async fn run(seed: u64) {
     until(12 * SECOND, "the healed cluster serves", has_leader).await;
     world.commit_on_all(&hosts).await;
     world.assert_running(&hosts);
+    backups.create(&world, world.leader_among(&hosts).await, &acknowledged).await;
+    backups.restore_each().await;
     for entry in acknowledged {
         let has_entry = |&host: &usize| world.has(host, entry);
         assert!(hosts.iter().all(has_entry), "{entry:?} is lost");

@@ -3,6 +3,7 @@
 //! Everything from the datagrams to the log's files is real: QUIC, openraft, this module's tasks and the shard. A seed
 //! fixes the faults and the lost packets, but not the members' own random delays, so a failure may need several runs.
 
+mod backups;
 mod disk;
 mod divergence;
 mod elections;

@@ -22,7 +22,7 @@ use crate::cluster::{CopyReceiver, Member, MemberParts, Recovered};
 use crate::config::{ClusterConfig, Config};
 use crate::health::{Health, Stage};
 use crate::host::clock::SystemClock;
-use crate::runner::thread::ShardThread;
+use crate::runner::thread::{ShardHandle, ShardThread};
 use crate::shard::member::{Addresses, EntryId};
 use crate::shard::{Shard, ShardOptions};
 
@@ -194,6 +194,10 @@ impl World {
 
     pub fn node(&self, host: usize) -> Arc<Node> {
         self.member(host).node.clone()
+    }
+
+    pub fn shard(&self, host: usize) -> ShardHandle<DirStorage> {
+        self.process(host).thread.handle.clone()
     }
 
     pub fn disk(&self, host: usize) -> &Disk {

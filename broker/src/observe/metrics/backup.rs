@@ -12,10 +12,11 @@ use tokio::sync::watch;
 
 use crate::status::cluster_state::Routing;
 
-/// The two activities of the continuous backup, which fail independently.
+/// The activities of the continuous backup, which fail independently.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum BackupStep {
     Write,
+    Verify,
     Prune,
 }
 
@@ -26,7 +27,7 @@ pub(crate) struct BackupMetrics {
     /// The moment up to which everything is in the store, or `None` before this process's first backup.
     stored_until: Mutex<Option<Instant>>,
     /// The error of each step, if its last attempt failed.
-    errors: Mutex<[Option<String>; 2]>,
+    errors: Mutex<[Option<String>; 3]>,
     lag: Gauge<f64, AtomicU64>,
     lag_target: Gauge<f64, AtomicU64>,
     read_bytes: Counter,
@@ -45,7 +46,7 @@ impl BackupMetrics {
         registry.register("backup_read_bytes", read, self.read_bytes.clone());
         let completed = "Backups that the continuous backup has completed";
         registry.register("backups_completed", completed, self.completed.clone());
-        let failures = "Failed attempts of the continuous backup to write or prune";
+        let failures = "Failed attempts of the continuous backup to write, read back or prune";
         registry.register("backup_failures", failures, self.failures.clone());
         let pinned = "Bytes of deleted log files that running backups keep on the disk";
         registry.register("backup_pinned_bytes", pinned, self.pinned_bytes.clone());
@@ -83,11 +84,11 @@ impl BackupMetrics {
 
     pub(crate) fn completed(&self) {
         self.completed.inc();
-        self.errors.lock()[BackupStep::Write as usize] = None;
+        self.succeeded(BackupStep::Write);
     }
 
-    pub(crate) fn pruned(&self) {
-        self.errors.lock()[BackupStep::Prune as usize] = None;
+    pub(crate) fn succeeded(&self, step: BackupStep) {
+        self.errors.lock()[step as usize] = None;
     }
 
     pub(crate) fn failed(&self, step: BackupStep, error: &impl ToString) {

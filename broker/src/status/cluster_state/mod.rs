@@ -275,7 +275,7 @@ pub struct OpenAlert {
     pub began_at: Timestamp,
 }
 
-/// Identifies a backup. Another location may have a different one under the same number.
+/// Identifies a backup. Another location may have a different one under the same number. Backups store it too.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupId {
     pub number: u64,

@@ -12,7 +12,8 @@ use clap::{Args, Subcommand};
 use futures_util::StreamExt;
 use indicatif::ProgressBar;
 use millpond_broker::internal::backup::{
-    Backup, BackupError, Keep, Location, Moment, Pruned, Repository, Source, Trust, Uploader,
+    Backup, BackupError, Keep, Location, Moment, OLD_PREFIX_NOTE, Pruned, Repository, Source,
+    Trust, Uploader, Verifier,
 };
 use millpond_broker::internal::{add_token_at_restore, restore, verify_backups, versioned_bucket};
 use millpond_client::{Client, Error};
@@ -73,6 +74,8 @@ pub enum BackupCommand {
     /// It downloads every object, and runs the checks of a restore in a temporary directory.
     Verify(VerifyArgs),
     /// Delete old backups, and the data that no other backup needs.
+    ///
+    /// It first reads back what is new, and always keeps the newest backup that has passed that check.
     Prune(PruneArgs),
     /// Restore a backup into the new or empty directory that --data names.
     ///
@@ -331,14 +334,35 @@ async fn prune(args: PruneArgs, format: Format) -> Result<(), Failure> {
     if !old.is_empty() && args.confirm.asks(format) {
         confirm::ask(&format!("Delete the oldest {counts}?")).await?;
     }
+    let verified = if old.is_empty() { None } else { newest_verified(&repository, format).await? };
     let meter = Meter::new(format, "pruning; backups read", |count| count.to_string());
     let progress = |done, total| meter.set(done, total);
     let pruned = match accepts_loss {
-        true => Box::pin(repository.prune_accepting_loss(&kept, &progress)).await?,
-        false => Box::pin(repository.prune(&kept, &progress)).await?,
+        true => Box::pin(repository.prune_accepting_loss(&kept, verified, &progress)).await?,
+        false => Box::pin(repository.prune(&kept, verified, &progress)).await?,
     };
     drop(meter);
+    if let Some(number) = pruned.spared {
+        output::warn(format, format!("backup {number} was kept, because no later one is verified"));
+    }
     print_pruned(pruned, is_versioned, format)
+}
+
+/// Returns the backup that a prune must keep, and warns if that is not the newest.
+async fn newest_verified(repository: &Repository, format: Format) -> Result<Option<u64>, Failure> {
+    let meter = Meter::new(format, "verifying", size::format);
+    let progress = |done, total| meter.set(done, total);
+    let mut verifier = Verifier::new(repository);
+    let verified = Box::pin(verifier.newest_verified(&progress)).await?;
+    drop(meter);
+    if let Some(failure) = verifier.failure() {
+        let text = format!(
+            "backup {} cannot be restored ({}); run `millpond backup create`, which starts afresh at most once an hour",
+            failure.number, failure.problem
+        );
+        output::warn(format, text);
+    }
+    Ok(verified)
 }
 
 async fn warn_of_hold(repository: &Repository, format: Format) {
@@ -407,6 +431,7 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
             "data": data.display().to_string(),
             "store_id": hex::encode(restored.store_id),
             "has_keys": base.has_keys(),
+            "note": OLD_PREFIX_NOTE,
         }));
     }
     let keys = match base.has_keys() {
@@ -417,7 +442,7 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
     };
     let data = text::shell_word(&data);
     output::line(format!(
-        "restored the state as of {time} from backup {}{keys}\nServe it, or found a cluster on it:\n  \
+        "restored the state as of {time} from backup {}{keys}\n{OLD_PREFIX_NOTE}\nServe it, or found a cluster on it:\n  \
          millpond serve --data {data}\n  millpond cluster init --data {data}",
         base.number
     ))

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use millpond_broker::internal::backup::OLD_PREFIX_NOTE;
 use millpond_broker::internal::{FoundingPlan, LOG_FOLDER, found_on_damaged, plan_on_damaged};
 use millpond_broker::{BrokerBuilder, Config, Founded, StartError};
 use serde_json::json;
@@ -96,11 +97,13 @@ pub async fn recover(args: RecoverArgs, global: &GlobalArgs) -> Result<(), Failu
     }
     let _owner = OwnerGuard::new(&config.data, global.output);
     let founded = with_progress(builder, BrokerBuilder::recover_cluster, global.output).await?;
-    let then = "Receipts from before the recovery are refused, and backups need a new prefix in `backup.to`.\n\
+    let then = format!(
+        "Receipts from before the recovery are refused.\n{OLD_PREFIX_NOTE}\n\
                 Push subscriptions are paused until `millpond subscription resume`.\n\
                 Never start the other members of the old cluster again. Replace them, each with an empty data\n\
-                directory and a token of its own:";
-    args.member.report(&founded, &config, then, global.output)
+                directory and a token of its own:"
+    );
+    args.member.report(&founded, &config, &then, global.output)
 }
 
 /// Makes the checks of `plan`, and prints the cluster that would be founded, with its `effect`.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use millpond_broker::BrokerBuilder;
+use millpond_broker::internal::backup::OLD_PREFIX_NOTE;
 use millpond_broker::internal::{Cut, CutAt, LOG_FOLDER, TailRecords, cut_log, plan_cut};
 use serde_json::{Value, json};
 
@@ -49,9 +50,10 @@ pub fn accept(dir: &Path, at: CutAt, format: Format) -> Result<(), Failure> {
              millpond cluster recover --data {} --accept-loss",
             text::shell_word(dir)
         ),
-        false => "Receipts from before the cut are refused, and backups need a new prefix in `backup.to`.\n\
+        false => format!(
+            "Receipts from before the cut are refused.\n{OLD_PREFIX_NOTE}\n\
                   Push subscriptions are paused until `millpond subscription resume`."
-            .to_owned(),
+        ),
     };
     let saved = dir.join(&cut.saved_in);
     output::line(format!(

@@ -46,6 +46,8 @@ tagged! {
         11 => previous_identity: Option<u32>,
         /// The ranges of acknowledged entries that the log has lost, each as `FIRST..=LAST`.
         12 => losses: Vec<String>,
+        /// A single broker's host and data directory, as `HOST:PATH`.
+        13 => place: Option<String>,
     }
 }
 

@@ -17,7 +17,7 @@ if not os.environ.get("MILLPOND_ISOLATED"):
 
 for name in list(os.environ):
     is_ours = name.startswith(("MILLPOND_", "AWS_", "WEED_", "OTEL_", "ROTEL_", "TRACE", "KUBE", "DOCKER_", "COMPOSE_"))
-    is_setting = name.startswith(("MILLPOND_BINARY", "MILLPOND_BACKUP_ROUNDS", "MILLPOND_ACCIDENTS"))
+    is_setting = name.startswith(("MILLPOND_BINARY", "MILLPOND_BACKUP_", "MILLPOND_ACCIDENTS"))
     if not is_setting and (is_ours or name.lower().endswith("_proxy")):
         del os.environ[name]
 

@@ -3,6 +3,7 @@
 //   hung   durable writes wait until the file is removed
 //   clock  the system clock is 30 s ahead, if the file exists at startup; only on x86-64
 //   sector a hard link to a file, of which no bytes can be read that contain BAD-SECTOR
+// Besides, every durable write takes $SYNC_MS, if that is set.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -22,6 +23,7 @@ static int is_on(const char *fault) {
 }
 
 static void delay(void) {
+    if (getenv("SYNC_MS")) usleep(1000 * atoi(getenv("SYNC_MS")));
     if (is_on("slow")) usleep(400000);
     while (is_on("hung")) usleep(20000);
 }

@@ -396,3 +396,22 @@ def test_the_runbook_for_a_lost_volume_after_a_rollback(site):
     site.start(to=f"{site.url}-2")
     assert site.drain() == set(site.sent)
     assert not site.finding("data_lost")
+
+
+def test_a_copy_that_takes_over_the_prefix_is_named_and_its_backup_is_not_advised(site):
+    site.start()
+    site.declare()
+    site.send(3)
+    site.broker.stop()
+    copy = Site(site.directory / "copy")
+    shutil.copytree(site.broker.data, copy.broker.data)
+    try:
+        copy.start(to=site.url)
+        copy.send(1)
+        copy.broker.stop()
+    finally:
+        copy.broker.kill()
+    site.start()
+    finding = wait_until(lambda: site.finding("data_lost"))
+    assert str(copy.broker.data) in finding["problem"]
+    assert "restore" not in finding["remedy"] and "new prefix" in finding["remedy"]

@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import json
+import json
 import os
 import ssl
 import subprocess
@@ -235,3 +236,45 @@ def test_a_restore_explains_an_archived_object(running, store, tmp_path):
     create(running)
     store.intercept = lambda request: error(403, "InvalidObjectState") if "/data/" in request.key else None
     assert "the object is archived" in refusal(running, "restore", "--from", URL, "--data", str(tmp_path / "restored"))
+
+
+def test_a_store_that_garbles_uploads_costs_no_verified_backup_and_is_reported(store, broker):
+    settings = f'backup.to = "{URL}"\nbackup.lag_ms = "100ms"\nbackup.keep_ms = "1s"\n'
+    broker.config.write_text(broker.config.read_text() + settings)
+
+    def garble(request):
+        if request.method == "PUT" and "/data/" in request.key:
+            request.body = request.body[::-1]
+
+    def findings_after_a_change():
+        broker.cli("send", "orders", "a")
+        return {row["code"] for row in json.loads(broker.run("doctor", "--output", "json").stdout)["findings"]}
+
+    broker.start()
+    broker.cli("topic", "create", "orders")
+    wait_until(lambda: "p/verified" in store.objects, 120)
+    store.intercept = garble
+    wait_until(lambda: {"backup_failing", "erasure_overdue"} <= findings_after_a_change(), 120)
+    broker.kill()
+    oldest = broker.cli("backup", "list", "--from", URL)[0]["number"]
+    assert broker.cli("backup", "verify", "--from", URL, "--backup", str(oldest))["restored"] == 1
+    pruned = broker.run("backup", "prune", "--from", URL, "--keep", "1")
+    assert f"backup {oldest} was kept" in pruned.stderr and "cannot be restored" in pruned.stderr
+    assert broker.cli("backup", "list", "--from", URL)[0]["number"] == oldest
+
+
+def test_a_backup_starts_afresh_after_a_bad_piece_although_the_broker_is_idle(store, broker):
+    broker.config.write_text(broker.config.read_text() + f'backup.to = "{URL}"\nbackup.lag_ms = "100ms"\n')
+    garbled = []
+
+    def garble_first(request):
+        if request.method == "PUT" and "/data/" in request.key and not garbled:
+            garbled.append(request.key)
+            request.body = request.body[::-1]
+
+    store.intercept = garble_first
+    broker.start()
+    wait_until(lambda: "a later backup is intact" in broker.run("doctor").stdout, 120)
+    newest = broker.cli("backup", "list", "--from", URL, "--limit", "1")["number"]
+    assert broker.cli("backup", "verify", "--from", URL, "--backup", str(newest))["restored"] == 1
+    assert garbled[0] in broker.run("backup", "verify", "--from", URL).stdout

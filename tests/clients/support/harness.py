@@ -68,6 +68,8 @@ class Broker:
         self.listen, self.api, self.http = free_address(), free_address(), free_address()
         self.url = f"http://{self.api}"
         self.args = [*args, *(["--first-token", "admin"] if tokens else [])]
+        # Environment variables that only the broker's process gets.
+        self.variables: dict[str, str] = {}
         self.token: str | None = None
         self.process: subprocess.Popen[bytes] | None = None
 
@@ -76,7 +78,7 @@ class Broker:
         command = [self.binary, "serve", "--config", str(self.config), "--data", str(self.data)]
         command += ["--listen", self.listen, "--api", self.api, "--http", self.http, *self.args, *args]
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
+            self.process = subprocess.Popen(command, env=os.environ | self.variables, stdout=subprocess.PIPE, stderr=log)
         assert self.process.stdout is not None
         if not self.process.stdout.readline():
             raise RuntimeError(f"the broker did not start:\n{self.log.read_text()}")

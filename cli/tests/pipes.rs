@@ -1,8 +1,12 @@
 //! Pipes lose no message, neither behind `receive` nor inside a worker's command.
 
+use std::path::Path;
 use std::process::Stdio;
 
-use crate::common::{Broker, Running, run};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::common::{Broker, Run, Running, run};
 
 fn with_orders(mode: &str) -> Broker {
     let broker = Broker::fresh();
@@ -48,16 +52,79 @@ fn a_send_that_cannot_begin_takes_nothing_from_its_pipe() {
     assert_eq!(broker.json("subscription show orders work")["backlog"], 4);
 }
 
+/// Returns a directory for each installed shell, in which `sh` is that shell.
+fn shells() -> Vec<TempDir> {
+    let path = std::env::var_os("PATH").unwrap();
+    let find = |name| std::env::split_paths(&path).map(|it| it.join(name)).find(|it| it.exists());
+    let link = |shell| {
+        let directory = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(shell, directory.path().join("sh")).unwrap();
+        directory
+    };
+    ["dash", "bash", "busybox"].into_iter().filter_map(find).map(link).collect()
+}
+
+/// Runs the command for one message, in the directory of `shell`.
+fn work(broker: &Broker, shell: &Path, script: &str) -> Run {
+    let path = format!("{}:{}", shell.display(), std::env::var("PATH").unwrap());
+    let mut worker = broker.command("receive orders work -n 1 --reject-exit-code 127 -o json");
+    worker.args(["-x", script]).env("PATH", path).current_dir(shell);
+    run(worker)
+}
+
 #[test]
-fn a_failed_stage_fails_the_attempt() {
-    let broker = with_orders("queue");
-    for script in ["exit 65 | cat", "grep z | cat && yes | head -1"] {
-        let mut worker = broker.command("receive orders work -n 1 --reject-exit-code 65");
-        worker.args(["-x", script]);
-        assert_eq!(run(worker).code, 0);
-        assert_eq!(broker.json("subscription show orders work")["dead"], 1, "{script}");
+fn a_pipeline_fails_exactly_if_a_stage_does_in_every_shell() {
+    let cases = [
+        ("cat | tr a b", 0, "b"),
+        ("grep z | cat && yes | head -1", 0, "y\n"),
+        ("{ false || true; } | cat && cat", 0, "a"),
+        ("{ echo OK; sleep 0.1; echo more; touch done; } | grep -q OK && ls done", 0, "done\n"),
+        (r#"mkdir "it's" && cd it*s && touch new | cat && ls && cd .. && ls sh"#, 0, "new\nsh\n"),
+        ("exit 3 | exit 4 | cat && echo sent", 4, ""),
+        ("{ echo OK; sleep 0.1; echo declined; exit 3; } | head -1", 3, "OK\n"),
+        ("cd . && ./no-such-program | cat", 127, ""),
+        ("sh -c 'kill -KILL $$' | cat", 137, ""),
+        ("cat | grep z", 1, ""),
+    ];
+    let broker = Broker::fresh();
+    broker.good("topic create orders");
+    broker.good("subscription create orders work --max-attempts 1");
+    for shell in shells() {
+        broker.good(&format!("send orders{}", " a".repeat(cases.len())));
+        for (script, code, output) in cases {
+            let worked = work(&broker, shell.path(), script);
+            let mut reports = worked.err.lines().flat_map(serde_json::from_str::<Value>);
+            let failed = reports.find_map(|it| it["failed_attempt"]["exit_code"].as_u64());
+            let result = (worked.code, failed.unwrap_or(0), worked.out.as_str());
+            assert_eq!(result, (0, code, output), "{script}: {worked:?}");
+        }
     }
-    assert_eq!(broker.json("subscription show orders work")["backlog"], 2);
+}
+
+#[test]
+fn a_command_with_a_pipe_that_is_not_plain_is_refused_in_every_shell() {
+    let broker = with_orders("queue");
+    for shell in shells() {
+        for script in ["if cat | grep -q a; then :; fi", "false |& cat", "echo \"$(false | cat)\""]
+        {
+            let refused = work(&broker, shell.path(), script);
+            assert_eq!(refused.code, 2, "{script}: {refused:?}");
+            assert!(refused.err.contains("into a script"), "{refused:?}");
+        }
+    }
+    assert_eq!(broker.json("subscription show orders work")["backlog"], 4);
+}
+
+#[test]
+fn no_stage_outlives_an_attempt_that_times_out() {
+    let broker = with_orders("queue");
+    broker.good("subscription update orders work --processing-timeout 1s");
+    let script = "sh -c 'echo $$; exec sleep 60' | { head -1; sleep 60; }";
+    let mut worker = broker.command("receive orders work -n 1");
+    worker.args(["-x", script]);
+    let worked = run(worker);
+    assert!(worked.err.contains("processing timeout"), "{worked:?}");
+    assert!(worked.out.lines().all(|pid| !Path::new("/proc").join(pid).exists()), "{worked:?}");
 }
 
 #[test]

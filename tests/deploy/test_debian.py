@@ -92,6 +92,7 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     assert "read_threads = 3" in config.read_text()
     start()
     worker = read_unit(root, "millpond-worker@.service")
+    assert worker["RestartPreventExitStatus"] == "2"
     env = dict(word.split("=", 1) for word in [worker["Environment"], *shlex.split(WORKER)])
     programs.start("worker", dynamic_user(root, 61184, worker, env).command(command_of(worker, env)))
     wait_until(lambda: "billed order 1 on attempt 1" in programs.log("worker"), 120)

@@ -76,8 +76,8 @@ pub struct ReceiveArgs {
     /// trace. Each failed attempt and a final summary are printed to standard error. On a stream subscription the first
     /// failure stops the worker with exit code 1, and the message stays uncommitted.
     ///
-    /// A pipeline fails if any of its stages does. Before the last stage, SIGPIPE and a `grep` without a match are no
-    /// failures.
+    /// A pipeline fails if any of its stages does, except for a `grep` without a match before the last stage. A command
+    /// with a pipe may only join pipelines with `&&`, after an optional `cd`. Put any other into a script.
     ///
     /// A command is terminated when it exceeds the subscription's --processing-timeout, when it loses its lease, or 30s
     /// after the worker gets a stop signal. Processes that it leaves behind are terminated when it exits.

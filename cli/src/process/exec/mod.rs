@@ -5,13 +5,14 @@
 //! ```
 //!
 //! The [`supervisor`] makes sure that no process outlives its attempt, even if the worker is killed. The supervisor
-//! and the shell each lead their own process group, so a Ctrl-C on the terminal reaches only the worker.
+//! and the shell each lead their own process group, so a Ctrl-C on the terminal reaches only the worker. If the
+//! command has a pipe, [`pipeline`] takes the shell's place.
 
 mod capture;
 mod cause;
 mod children;
 mod link;
-mod pipefail;
+mod pipeline;
 mod preflight;
 mod stderr;
 pub mod supervisor;
@@ -72,10 +73,10 @@ pub struct Runner {
 impl Runner {
     /// Checks that `command` can be started, without running it. From then on this process reaps all its children.
     pub async fn new(command: &str, kill_after: Duration, format: Format) -> Result<Self, Failure> {
-        let command = preflight::prepare(command).await?;
+        preflight::check(command).await?;
         children::reap_in_background()
             .map_err(|error| Failure::System { what: "cannot listen for signals", error })?;
-        Ok(Self { command, kill_after, format })
+        Ok(Self { command: command.to_owned(), kill_after, format })
     }
 
     /// Runs the command and waits until all its processes have exited. If `stop` resolves first, they are terminated.

@@ -9,25 +9,38 @@ use std::process::{Output, Stdio};
 use rustix::fs::{Access, access};
 use tokio::process::Command;
 
-use super::{cannot_run_shell, pipefail};
+use super::cannot_run_shell;
+use super::syntax::{Stage, Syntax, is_literal};
 use crate::failure::{CommandError, Failure};
 use crate::values::text;
 
 /// Checks the command's syntax, the programs of its first pipeline, and the scripts that they are to interpret.
-/// Returns the text for the shell, in which a failed stage fails its pipeline.
-pub async fn prepare(command: &str) -> Result<String, Failure> {
-    if let Some(problem) = problem(command).await? {
-        return Err(CommandError::Invalid(problem).into());
+pub async fn check(command: &str) -> Result<(), Failure> {
+    if let Some(obstacle) = obstacle(command).await? {
+        return Err(Failure::Conflict(format!(
+            "the --exec command has a pipe and {obstacle}, so a failed stage could go unnoticed; no message was taken. \
+             Only plain pipelines are run, as in `cd DIR && a | b && c | d`, so move the command into a script. Bash's \
+             `set -o pipefail` notices a failed stage there, but it can also fail one before `grep -q` or `head`"
+        )));
     }
-    match pipefail::rewrite(command) {
-        Some(same) if same == command => Ok(same),
-        Some(text) if shell(&["-n", "-c", &text]).await?.status.success() => Ok(text),
-        _ => {
-            let problem = "its pipelines are not in POSIX syntax, or it uses too many file descriptors, so a failed \
-                           stage would go unnoticed; put it into a script with `set -o pipefail`";
-            Err(CommandError::Invalid(problem.to_owned()).into())
+    match problem(command).await? {
+        Some(problem) => Err(CommandError::Invalid(problem).into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns why the stages of a command with a pipe cannot be started separately.
+async fn obstacle(command: &str) -> Result<Option<&'static str>, Failure> {
+    let syntax = Syntax::of(command);
+    if !syntax.has_pipe || syntax.obstacle.is_some() {
+        return Ok(syntax.obstacle.filter(|_| syntax.has_pipe));
+    }
+    for stage in syntax.pipelines.iter().flatten() {
+        if !shell(&["-n", "-c", stage.text]).await?.status.success() {
+            return Ok(Some("a stage that `sh` cannot parse alone"));
         }
     }
+    Ok(None)
 }
 
 async fn problem(command: &str) -> Result<Option<String>, Failure> {
@@ -39,7 +52,10 @@ async fn problem(command: &str) -> Result<Option<String>, Failure> {
     if !parsed.status.success() && !command.contains("shopt") {
         return Ok(Some(text::short(parsed.stderr.trim_ascii(), ERROR_CHARS_MAX)));
     }
-    for stage in first_pipeline(command) {
+    // Later commands may depend on a changed directory or `PATH`, and one with `||` may cope with a missing program.
+    let syntax = Syntax::of(command);
+    let first = syntax.pipelines.first().filter(|_| !command.contains("||"));
+    for stage in first.into_iter().flatten() {
         if let Some(problem) = missing_file(&leading_words(stage)).await? {
             return Ok(Some(problem));
         }
@@ -73,46 +89,10 @@ fn is_executable(path: &str) -> bool {
     Path::new(path).is_file() && access(path, Access::EXEC_OK).is_ok()
 }
 
-/// Returns the stages of the command's first pipeline. Later commands may depend on a changed directory or `PATH`, and
-/// a command with `||` may cope with a missing program, so those are not checked.
-fn first_pipeline(command: &str) -> Vec<&str> {
-    let command = command.trim_start();
-    let mut stages = Vec::new();
-    let mut start = 0;
-    let mut quote = None;
-    if command.contains("||") {
-        return stages;
-    }
-    for (at, c) in command.char_indices().chain([(command.len(), ';')]) {
-        match (quote, c) {
-            (Some(open), _) if c == open => quote = None,
-            (Some('\''), _) => {}
-            // A function definition, a `case` pattern or a substitution: the current stage may not be a command.
-            (_, '(' | ')' | '`' | '\\') => {
-                stages.truncate(1);
-                break;
-            }
-            (Some(_), _) => {}
-            (None, '\'' | '"') => quote = Some(c),
-            (None, '|' | ';' | '&' | '#' | '\n') => {
-                // A `#` inside a word is not a comment, so the text before it may be part of a name.
-                stages.extend((c != '#').then(|| &command[start..at]));
-                start = at + 1;
-                if c != '|' {
-                    break;
-                }
-            }
-            (None, _) => {}
-        }
-    }
-    stages
-}
-
 /// Returns the words at the start of a simple command, up to the first that the shell would expand.
-fn leading_words(command: &str) -> Vec<&str> {
-    let is_literal = |word: &&str| word.chars().all(|c| c.is_alphanumeric() || "_-./+".contains(c));
-    let words = command.split_ascii_whitespace().take_while(is_literal);
-    words.skip_while(|&word| word == "exec").collect()
+fn leading_words<'a>(stage: &Stage<'a>) -> Vec<&'a str> {
+    let words = stage.words.iter().copied().filter(|_| !stage.defines_function());
+    words.take_while(|word| is_literal(word)).skip_while(|&word| word == "exec").collect()
 }
 
 /// Returns the script in `INTERPRETER SCRIPT ...`. Interpreters report a missing script with an ordinary exit code.
@@ -173,8 +153,7 @@ mod tests {
             "./$MILLPOND_KEY",
             "no-such-program || true",
             "handle () { cat; }; handle",
-            "case $(cat) in a|b|c) true;; esac",
-            "case $A in a|b|c) true;; esac",
+            "case $(cat) in a) true;; esac",
             "echo \"a | b\" 'c | d' e\\|f # g | h",
             "cd /; ./no-such-program",
         ] {

@@ -6,7 +6,7 @@
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, wait};
@@ -14,6 +14,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::link::{Finished, Interruption, Report, StartRequest, SupervisorEnd};
+use super::pipeline;
 use super::stderr::Forwarder;
 use crate::process::platform;
 
@@ -21,10 +22,12 @@ use crate::process::platform;
 /// their supervisors to clean up.
 pub(super) const NAME: &str = "exec-supervisor";
 
-/// Runs the supervisor if this process was started as one, and returns its exit code.
+/// Runs the supervisor or a pipeline if this process was started as one, and returns its exit code.
 pub fn run_if_requested() -> Option<ExitCode> {
-    if std::env::args_os().next()? != NAME {
-        return None;
+    match std::env::args_os().next()?.to_str()? {
+        NAME => {}
+        pipeline::NAME => return Some(pipeline::main()),
+        _ => return None,
     }
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().build();
@@ -91,8 +94,7 @@ impl Attempt {
         let (stdin, mut input) = io::pipe()?;
         // A command need not read its input, so a write error is ignored.
         std::thread::Builder::new().spawn(move || input.write_all(&request.payload))?;
-        let shell = Command::new("sh")
-            .args(["-c", &request.command])
+        let shell = pipeline::process_for(&request.command)
             .stdin(stdin)
             .stdout(Stdio::inherit())
             .stderr(stderr)

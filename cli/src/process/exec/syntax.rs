@@ -1,232 +1,312 @@
-//! Finds the pipelines of a shell command that has passed `sh -n`.
+//! Splits a shell command into pipelines, if it is plain enough for their stages to be started separately.
 //!
-//! It follows the POSIX grammar only as far as needed to tell where each stage starts and ends. Text that the shell
-//! parses later is skipped: backquotes, here-documents, and the arguments of `eval` or of another shell.
+//! A plain command consists of pipelines that `&&` joins. Only quotes and brackets are followed here, and each stage is
+//! left to the shell. Where they cannot be followed, any `|` counts as a pipe, so that none is overlooked.
 
-use std::ops::Range;
-
-/// The byte ranges of two or more stages.
-pub type Pipeline = Vec<Range<usize>>;
-
-/// Returns every pipeline, also those inside other commands, or `None` if the command has syntax that is not known here.
-pub fn pipelines(command: &str) -> Option<Vec<Pipeline>> {
-    let mut parser =
-        Parser { text: command.as_bytes(), at: 0, here_documents: Vec::new(), found: Vec::new() };
-    parser.list().is_empty().then_some(parser.found)
-}
-
-struct Parser<'a> {
-    text: &'a [u8],
+/// The parts of a command.
+pub struct Syntax<'a> {
+    /// The stages of each pipeline. A command without a pipe is a pipeline of one stage.
+    pub pipelines: Vec<Vec<Stage<'a>>>,
+    /// Whether it has an unquoted `|` or `|&`.
+    pub has_pipe: bool,
+    /// The first thing that keeps it from being plain.
+    pub obstacle: Option<&'static str>,
+    text: &'a str,
     /// At most the length of `text`.
     at: usize,
-    /// The delimiters of the here-documents that start after the next line feed.
-    here_documents: Vec<Vec<u8>>,
-    found: Vec<Pipeline>,
 }
 
-impl<'a> Parser<'a> {
-    /// Reads commands, and returns the token that ends them. That is empty at the end of the text.
-    fn list(&mut self) -> &'a [u8] {
-        let mut stages = Pipeline::new();
-        let mut stage: Option<Range<usize>> = None;
-        // A reserved word counts at the start of a command, and directly after a compound one.
-        let mut is_after_compound = false;
-        loop {
-            let token = self.token();
-            let start = self.at - token.len();
-            let is_first = stage.is_none();
-            let is_reserved = std::mem::take(&mut is_after_compound) || is_first;
-            match token {
-                b"" | b")" | b";;" => {
-                    self.end_pipeline(&mut stages, stage);
-                    return token;
-                }
-                b"}" | b"fi" | b"done" | b"esac" if is_reserved => {
-                    self.end_pipeline(&mut stages, stage);
-                    return token;
-                }
-                b"|" => stages.extend(stage.take()),
-                b"\n" | b"!" if is_first => {}
-                b"\n" | b";" | b"&" | b"&&" | b"||" => self.end_pipeline(&mut stages, stage.take()),
-                b"then" | b"elif" | b"else" | b"do" if is_reserved => {
-                    self.end_pipeline(&mut stages, stage.take());
-                }
-                // The body of a function follows its name and `()`.
-                b"(" if !is_first => {
-                    self.list();
-                    stage = None;
-                }
-                _ => {
-                    is_after_compound = is_first && self.compound(token);
-                    stage = Some(stage.map_or(start, |stage| stage.start)..self.at);
-                }
+/// A simple command, or a group in brackets.
+#[derive(Default)]
+pub struct Stage<'a> {
+    pub text: &'a str,
+    /// The words with their quotes. A word includes whatever its brackets enclose.
+    pub words: Vec<&'a str>,
+}
+
+/// A quote or a bracket that is open.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Nesting {
+    Quotes,
+    Parameter { is_quoted: bool },
+    Commands { end: u8 },
+}
+
+impl<'a> Syntax<'a> {
+    pub fn of(command: &'a str) -> Self {
+        let text = command.trim_start();
+        let mut syntax =
+            Self { pipelines: Vec::new(), has_pipe: false, obstacle: None, text, at: 0 };
+        let mut separator = None;
+        while syntax.at < text.len() {
+            if let Some(separator) = separator {
+                syntax.note(separator);
             }
+            separator = syntax.pipeline();
         }
+        let earlier = syntax.pipelines.iter().rev().skip(1);
+        let mut alone = earlier.filter(|stages| stages.len() == 1).flatten();
+        if alone.any(Stage::may_change_shell) {
+            syntax.note("a command that may change the shell's state for the next");
+        }
+        syntax
     }
 
-    fn end_pipeline(&mut self, stages: &mut Pipeline, last: Option<Range<usize>>) {
-        let mut stages = std::mem::take(stages);
-        stages.extend(last);
-        if stages.len() > 1 {
-            self.found.push(stages);
-        }
-    }
-
-    /// Reads the rest of a compound command, and returns false if `first` starts none.
-    fn compound(&mut self, first: &[u8]) -> bool {
-        match first {
-            b"(" | b"{" | b"if" | b"while" | b"until" => {
-                self.list();
+    /// Reads a pipeline and its terminator. Returns the obstacle that this becomes if another pipeline follows.
+    fn pipeline(&mut self) -> Option<&'static str> {
+        let mut stages = vec![self.stage()];
+        while self.rest().starts_with(b"|") && !self.rest().starts_with(b"||") {
+            self.has_pipe = true;
+            self.skip(1);
+            if self.rest().starts_with(b"&") {
+                self.note("`|&` in place of `2>&1 |`");
             }
-            b"for" => {
-                self.token();
-                self.list();
-            }
-            b"case" => self.case(),
-            b"[[" => while !matches!(self.token(), b"]]" | b"") {},
-            _ => return false,
+            stages.push(self.stage());
         }
-        true
-    }
-
-    fn case(&mut self) {
-        while !matches!(self.token(), b"in" | b"") {}
-        loop {
-            match self.token() {
-                b"esac" | b"" => return,
-                b")" if self.list() != b";;" => return,
-                // A part of a pattern, in which `|` separates alternatives.
-                _ => {}
-            }
-        }
-    }
-
-    /// Returns the next word or operator, which ends at `self.at` unless it is a line feed.
-    fn token(&mut self) -> &'a [u8] {
-        loop {
-            match self.rest() {
-                [b' ' | b'\t', ..] => self.skip(1),
-                [b'\\', b'\n', ..] => self.skip(2),
-                [b'#', ..] => self.skip(self.line().len()),
-                _ => break,
-            }
-        }
-        let start = self.at;
+        self.pipelines.push(stages);
+        let is_and = self.rest().starts_with(b"&&");
         match self.rest() {
-            [b'\n', ..] => {
-                self.skip(1);
-                self.skip_here_documents();
-                return b"\n";
-            }
-            [b'<', b'<', b'<', ..] => self.skip(3),
-            [b'<', b'<', ..] => self.here_document(),
-            [b'<' | b'>', b'(', ..] => {
+            [b'&', b'&', ..] => self.skip(2),
+            [b'|', b'|', ..] => {
+                self.note("`||`");
                 self.skip(2);
-                self.list();
             }
-            [b'&', b'&', ..] | [b'|' | b'>', b'|', ..] | [b';', b';', ..] => self.skip(2),
-            [b'<' | b'>', b'&', ..] => self.skip(2),
-            [first, ..] if OPERATORS.contains(first) => self.skip(1),
-            _ => {
-                let is_in_word = |byte: &u8| !OPERATORS.contains(byte) && !b" \t\n".contains(byte);
-                while self.rest().first().is_some_and(is_in_word) {
-                    self.word_part(Quoting::None);
-                }
+            [b'&', ..] => {
+                self.note("`&`");
+                self.skip(1);
             }
+            _ => self.skip(1),
+        }
+        self.skip_blanks(b" \t\n");
+        (!is_and).then_some("`;` or several lines")
+    }
+
+    fn stage(&mut self) -> Stage<'a> {
+        self.skip_blanks(b" \t\n");
+        let start = self.at;
+        let mut stage = Stage::default();
+        while self.rest().first().is_some_and(|byte| !DELIMITERS.contains(byte)) {
+            stage.words.push(self.word());
+            stage.text = &self.text[start..self.at];
+            self.skip_blanks(b" \t");
+        }
+        if stage.words.starts_with(&["!"]) {
+            self.note("`!`");
+        }
+        stage
+    }
+
+    fn word(&mut self) -> &'a str {
+        let start = self.at;
+        let mut open = Vec::new();
+        while let Some(&byte) = self.rest().first()
+            && !(open.is_empty() && DELIMITERS.contains(&byte))
+        {
+            let length = self.word_part(&mut open);
+            self.skip(length);
+        }
+        if !open.is_empty() {
+            self.give_up("an unmatched quote or bracket", 0);
         }
         &self.text[start..self.at]
     }
 
-    /// Reads one byte of a word, or a whole quotation or substitution.
-    fn word_part(&mut self, quoting: Quoting) {
+    /// Returns the length of the next part of a word, and updates the quotes and brackets that are `open`.
+    fn word_part(&mut self, open: &mut Vec<Nesting>) -> usize {
+        let inner = open.last().copied();
+        let is_quoted =
+            matches!(inner, Some(Nesting::Quotes | Nesting::Parameter { is_quoted: true }));
+        let is_parameter = matches!(inner, Some(Nesting::Parameter { .. }));
         match self.rest() {
-            [b'\\', ..] => self.skip(2),
-            [b'\'', quoted @ ..] if quoting == Quoting::None => {
-                self.skip(memchr::memchr(b'\'', quoted).unwrap_or(quoted.len()) + 2);
-            }
-            [b'"', ..] => self.enclosed(b'"', Quoting::Double),
-            [b'`', ..] => {
-                self.skip(1);
-                while let Some(&byte) = self.rest().first().filter(|&&byte| byte != b'`') {
-                    self.skip(if byte == b'\\' { 2 } else { 1 });
-                }
-                self.skip(1);
-            }
-            [b'$', b'(', b'(', ..] => {
-                self.skip(1);
-                self.arithmetic();
-            }
+            [b'\\', ..] => return 2,
+            // Each stage has a shell of its own, so these two would not be shared.
+            [b'$', b'$', ..] => self.note("`$$`"),
+            [b':', b'=', ..] if is_parameter => self.note("`${NAME:=VALUE}`"),
+            [byte, ..] if inner.map(Nesting::end) == Some(*byte) => _ = open.pop(),
+            [b'"', ..] => open.push(Nesting::Quotes),
+            [b'`', ..] => open.push(Nesting::Commands { end: b'`' }),
             [b'$', b'(', ..] => {
-                self.skip(2);
-                self.list();
+                open.push(Nesting::Commands { end: b')' });
+                return 2;
             }
-            [b'$', b'{', ..] => self.enclosed(b'}', quoting),
-            _ => self.skip(1),
+            // Bash 5.3 runs the commands in these braces.
+            [b'$', b'{', b' ' | b'\t' | b'\n' | b'|', ..] => {
+                self.give_up("`${ COMMAND; }`", self.at)
+            }
+            [b'$', b'{', ..] => {
+                open.push(Nesting::Parameter { is_quoted });
+                return 2;
+            }
+            _ if is_quoted => {}
+            [b'\'', quoted @ ..] => {
+                // In Bash's `$'…'`, a backslash can escape the quote.
+                let is_bash = self.text[..self.at].ends_with('$');
+                match memchr::memchr(b'\'', quoted) {
+                    Some(end) if !(is_bash && quoted[..end].ends_with(b"\\")) => return end + 2,
+                    _ => self.give_up("an unmatched quote or bracket", 0),
+                }
+            }
+            _ if is_parameter => {}
+            [b'(', ..] => open.push(Nesting::Commands { end: b')' }),
+            [b'{', ..] => open.push(Nesting::Commands { end: b'}' }),
+            [b'<', b'<', b'<', ..] => return 3,
+            [b'<', b'<', ..] => self.give_up("a here-document", self.at),
+            [b'<' | b'>', b'&', ..] | [b'>' | b'|', b'|', ..] => return 2,
+            [b'|', ..] => {
+                self.has_pipe = true;
+                self.note("a pipe in brackets or in a substitution");
+            }
+            // A comment can have an unmatched quote, and a pattern of `case` has an unmatched bracket.
+            [b' ' | b'\t' | b'\n' | b';', b'#', ..]
+            | [b'c', b'a', b's', b'e', b' ' | b'\t', ..]
+                if inner.is_some() =>
+            {
+                self.give_up("a comment or `case` in brackets", self.at);
+            }
+            _ => {}
         }
+        1
     }
 
-    /// Reads from an opening byte to `close`.
-    fn enclosed(&mut self, close: u8, quoting: Quoting) {
-        self.skip(1);
-        while self.rest().first().is_some_and(|&byte| byte != close) {
-            self.word_part(quoting);
-        }
-        self.skip(1);
-    }
-
-    /// Reads from an opening parenthesis to the one that closes it.
-    fn arithmetic(&mut self) {
-        self.skip(1);
+    /// Skips these bytes, escaped line feeds and comments.
+    fn skip_blanks(&mut self, blanks: &[u8]) {
         loop {
             match self.rest() {
-                [] | [b')', ..] => return self.skip(1),
-                [b'(', ..] => self.arithmetic(),
-                _ => self.word_part(Quoting::Double),
+                [byte, ..] if blanks.contains(byte) => self.skip(1),
+                [b'\\', b'\n', ..] => self.skip(2),
+                rest @ [b'#', ..] => self.skip(memchr::memchr(b'\n', rest).unwrap_or(rest.len())),
+                _ => return,
             }
         }
     }
 
-    /// Reads `<<` or `<<-`, and the delimiter.
-    fn here_document(&mut self) {
-        self.skip(if self.rest().starts_with(b"<<-") { 3 } else { 2 });
-        let mut delimiter = self.token().to_vec();
-        delimiter.retain(|byte| !b"'\"\\".contains(byte));
-        self.here_documents.push(delimiter);
+    /// Ends the scan at syntax that it cannot follow, and takes any `|` after `from` for a pipe.
+    fn give_up(&mut self, obstacle: &'static str, from: usize) {
+        self.has_pipe |= self.text[from..].replace("||", "").contains('|');
+        self.note(obstacle);
+        self.at = self.text.len();
     }
 
-    fn skip_here_documents(&mut self) {
-        for delimiter in std::mem::take(&mut self.here_documents) {
-            while !self.rest().is_empty() {
-                let line = self.line();
-                self.skip(line.len() + 1);
-                let tabs = line.iter().take_while(|&&byte| byte == b'\t').count();
-                if line[tabs..] == delimiter[..] {
-                    break;
-                }
-            }
-        }
+    fn note(&mut self, obstacle: &'static str) {
+        self.obstacle.get_or_insert(obstacle);
     }
 
     fn skip(&mut self, bytes: usize) {
         self.at = self.text.len().min(self.at + bytes);
     }
 
-    /// Returns the rest of the line, without its line feed.
-    fn line(&self) -> &'a [u8] {
-        self.rest().split(|&byte| byte == b'\n').next().unwrap_or_default()
-    }
-
     fn rest(&self) -> &'a [u8] {
-        &self.text[self.at..]
+        &self.text.as_bytes()[self.at..]
     }
 }
 
-/// The quotes around a part of a word. Within double quotes, a single quote is an ordinary character.
-#[derive(Copy, Clone, PartialEq, Eq)]
-enum Quoting {
-    None,
-    Double,
+impl Stage<'_> {
+    /// Returns the first word after the assignments, or an empty one.
+    pub fn program(&self) -> &str {
+        self.words.iter().find(|word| !word.contains('=')).unwrap_or(&"")
+    }
+
+    pub fn defines_function(&self) -> bool {
+        self.words.get(1).is_some_and(|word| word.starts_with('('))
+    }
+
+    /// Returns false if it plainly names a program, or a builtin on which no later command can depend. `cd` counts as one,
+    /// because its directory is passed on.
+    fn may_change_shell(&self) -> bool {
+        let program = self.program();
+        !(is_literal(program.trim_start_matches('~')) || matches!(program, "[" | ":"))
+            || STATEFUL_BUILTINS.split(' ').any(|builtin| builtin == program)
+            || self.words.starts_with(&["printf", "-v"])
+            || self.defines_function()
+    }
 }
 
-/// The bytes with which an operator starts.
-const OPERATORS: &[u8] = b"|&;()<>";
+impl Nesting {
+    const fn end(self) -> u8 {
+        match self {
+            Self::Quotes => b'"',
+            Self::Parameter { .. } => b'}',
+            Self::Commands { end } => end,
+        }
+    }
+}
+
+/// Returns true for a word that the shell would not expand.
+pub fn is_literal(word: &str) -> bool {
+    !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "_-./+".contains(c))
+}
+
+/// The bytes that end a word outside quotes and brackets.
+const DELIMITERS: &[u8] = b" \t\n;&|";
+/// The builtins and keywords of dash, Bash and BusyBox that can affect the commands after them.
+const STATEFUL_BUILTINS: &str = ". alias builtin chdir command coproc declare enable eval exec exit export function \
+    getopts hash let local mapfile popd pushd read readarray readonly return set shift shopt source time trap typeset \
+    ulimit umask unalias unset";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quoted_bar_is_no_pipe() {
+        for command in [
+            "a || b; c & wait",
+            "jq '.a | .b' \"c|d's\" e\\|f ä\\ä",
+            "curl -d \"$(jq '.a | .b')\" \"${x:-\"a|b\"}\" ${x%%|*}",
+            "a >| b # don't | c",
+            "psql <<E\nselect 'a' || b\nE",
+            "case $(cat) in a) b || c;; esac",
+        ] {
+            assert!(!Syntax::of(command).has_pipe, "{command}");
+        }
+    }
+
+    #[test]
+    fn a_plain_command_is_split_into_its_stages() {
+        for (command, expected) in [
+            ("a|b 2>&1|c", "a, b 2>&1, c"),
+            (
+                "\ncd \"$HOME\" && A=$(b c) d &&\n e | # f's\n g \\\n h;\n",
+                "cd \"$HOME\"; A=$(b c) d; e, g \\\n h",
+            ),
+            ("{ diff a b || true; } | (c; d)", "{ diff a b || true; }, (c; d)"),
+            ("[ -f a ] && b '$$|' a\\ #c | d && exit 3", "[ -f a ]; b '$$|' a\\ #c, d; exit 3"),
+        ] {
+            let syntax = Syntax::of(command);
+            assert_eq!((syntax.has_pipe, syntax.obstacle), (true, None), "{command}");
+            let texts = |stages: &Vec<Stage<'_>>| {
+                stages.iter().map(|stage| stage.text).collect::<Vec<_>>().join(", ")
+            };
+            assert_eq!(syntax.pipelines.iter().map(texts).collect::<Vec<_>>().join("; "), expected);
+        }
+    }
+
+    #[test]
+    fn any_other_pipe_is_found_and_has_an_obstacle() {
+        for command in [
+            "if a | b; then c; fi",
+            "a | b || c",
+            "a | b &",
+            "a # it's\nb | c # it's",
+            "! a | b",
+            "a |& b",
+            "(a | b)",
+            "a \"$(b | c)\"",
+            "a \"`b | c`\"",
+            "a \"$(case b in b) c | d;; esac)\"",
+            "{ a # it's\nb | c # it's\n}",
+            "a <<E\nit's\nE\nb | c # it's",
+            "a $'\\'' | b $'\\''",
+            "a 'b | c",
+            "a > $$ && b $$ | c",
+            "a ${B:=c} && d $B | e",
+            "export A=1 && b | c",
+            "A=$(b c d) && e | f",
+            "\"$A\" && b | c",
+            "a () { b; } && a | c",
+        ] {
+            let syntax = Syntax::of(command);
+            assert!(syntax.has_pipe && syntax.obstacle.is_some(), "{command}");
+        }
+    }
+}

@@ -31,6 +31,21 @@ fn receive_keeps_the_messages_that_the_reader_of_its_pipe_has_not_taken() {
 }
 
 #[test]
+fn the_commits_of_a_stream_that_goes_to_a_file_share_their_syncs() {
+    let broker = with_orders("stream");
+    broker.good(&format!("send orders{}", " x".repeat(996)));
+    let entries = || broker.json("status")["log"]["durable"].as_u64().unwrap();
+    let before = entries();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut receive = broker.command("receive orders work -n 999");
+    receive.stdout(file.reopen().unwrap());
+    assert_eq!(run(receive).code, 0);
+    assert_eq!(std::fs::read_to_string(&file).unwrap().lines().count(), 999);
+    assert_eq!(broker.json("subscription show orders work")["backlog"], 1);
+    assert!(entries() - before < 900);
+}
+
+#[test]
 fn receive_stops_at_a_signal_while_its_pipe_is_not_read() {
     let broker = with_orders("queue");
     let mut receive = Running::start(broker.command("receive orders work"));

@@ -1,8 +1,13 @@
 //! `receive` on a stream subscription: handles messages in order, and commits after each one.
+//!
+//! A command starts only once the previous commit is durable. Writing goes on meanwhile, so that commits share their syncs.
 
 use std::time::Duration;
 
-use millpond_client::{Client, Error, ErrorCode, Received, StreamMessage, StreamSubscription};
+use futures_util::FutureExt;
+use millpond_client::{
+    Client, Error, ErrorCode, Offset, Received, SettleReceipt, StreamMessage, StreamSubscription,
+};
 use tokio::time::timeout;
 
 use super::attempts::{AttemptLog, Disposition, FailedAttempt};
@@ -10,8 +15,8 @@ use super::message::ReceivedMessage;
 use super::notices::StandbyNotice;
 use super::sink::{Outgoing, Sink};
 use super::{
-    EXEC_GRACE, LAST_RESPONSE_WAIT, NO_RESPONSE, ReceiveArgs, RunLimits, Settlement, Wake,
-    on_idle_timeout, root_cause, stopped, warn_unfinished,
+    BATCH_MESSAGES, EXEC_GRACE, LAST_RESPONSE_WAIT, NO_RESPONSE, ReceiveArgs, RunLimits,
+    Settlement, Wake, on_idle_timeout, root_cause, stopped, warn_unfinished,
 };
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -37,11 +42,26 @@ pub async fn run(
     // Opening may take longer than the user's timeout.
     limits.reset_timeout();
     let mut standby = StandbyNotice::new(client, format);
+    let unconfirmed_max = if runner.is_some() { 1 } else { BATCH_MESSAGES };
+    let mut commits = Vec::new();
     let result = loop {
         if limits.is_count_reached() {
             break Ok(());
         }
-        let message = match limits.wait_for(next(&mut subscription, &mut standby)).await {
+        let may_continue = commits.len() < unconfirmed_max;
+        let arrived = may_continue.then(|| subscription.next().now_or_never()).flatten();
+        if arrived.is_none()
+            && let Err(failure) = confirm(args, &mut commits, &mut limits, format).await
+        {
+            break Err(failure);
+        }
+        let item = async {
+            match arrived {
+                Some(item) => item,
+                None => next(&mut subscription, &mut standby).await,
+            }
+        };
+        let message = match limits.wait_for(item).await {
             Wake::Next(Some(Ok(message))) => message,
             Wake::Next(Some(Err(damage @ Error::Corrupt { .. }))) => {
                 output::warn(format, damage.to_string());
@@ -73,29 +93,42 @@ pub async fn run(
             Err(failure) => break Err(failure),
         }
         if settlement != Settlement::Release {
-            let commit = subscription.commit(message.next_offset());
-            let committed = args.await_settlement(commit, limits.is_count_reached());
-            match limits.finish(committed, LAST_RESPONSE_WAIT).await {
-                Ok(Ok(())) => {}
-                Ok(Err(Failure::Client(error))) if is_superseded(&error) => output::warn(
-                    format,
-                    format!(
-                        "offset {} was handled but not committed: {error}; it will be redelivered",
-                        message.offset()
-                    ),
-                ),
-                Ok(Err(failure)) => break Err(root_cause(failure, subscription.next())),
-                Err(stop) => break stopped(stop).and(Err(NO_RESPONSE.into())),
-            }
+            commits.push((message.offset(), subscription.commit(message.next_offset())));
         }
         // The time that a command runs does not count as idle.
         limits.reset_timeout();
     };
+    let confirmed = confirm(args, &mut commits, &mut limits, format).await;
+    let result = result.and(confirmed).map_err(|failure| root_cause(failure, subscription.next()));
     subscription.close().await;
     if runner.is_some() {
         log.summarize(&result);
     }
     result
+}
+
+/// Waits for the responses to these commits, each of which has the offset of its message.
+async fn confirm(
+    args: &ReceiveArgs,
+    commits: &mut Vec<(Offset, SettleReceipt)>,
+    limits: &mut RunLimits,
+    format: Format,
+) -> Result<(), Failure> {
+    for (offset, commit) in commits.drain(..) {
+        let committed = args.await_settlement(commit, limits.is_count_reached());
+        match limits.finish(committed, LAST_RESPONSE_WAIT).await {
+            Ok(Err(Failure::Client(error))) if is_superseded(&error) => output::warn(
+                format,
+                format!(
+                    "offset {offset} was handled but not committed: {error}; it will be redelivered"
+                ),
+            ),
+            Ok(committed) => committed?,
+            Err(stop) => return stopped(stop).and(Err(NO_RESPONSE.into())),
+        }
+        limits.reset_timeout();
+    }
+    Ok(())
 }
 
 /// Waits for the next item, and says meanwhile if this consumer is on standby. Cancel-safe.

@@ -1,10 +1,11 @@
 //! `receive --forward` moves messages to another topic or broker.
 
+use std::io::Read;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::common::{Broker, Running, signal};
+use crate::common::{Broker, Run, Running, run, signal};
 
 /// Returns a broker with the subscription `orders/work`, and another with the topic `copy`.
 fn brokers(subscription: &str, topic: &str) -> (Broker, Broker) {
@@ -93,16 +94,84 @@ fn a_message_that_the_target_refuses_stays_in_its_subscription() {
     assert_eq!(backlog(&old), 1);
 }
 
+/// Forwards the output of `script` for one message.
+fn forward_output(old: &Broker, new: &Broker, script: &str) -> Run {
+    let mut worker = old.command(&format!("{} -n 1", forward_to(new)));
+    worker.args(["-x", script]);
+    run(worker)
+}
+
 #[test]
-fn the_output_of_a_command_is_stored_once_on_another_broker() {
-    let (old, new) = brokers("", "");
-    old.good("send orders ab");
-    for _ in 0..2 {
-        old.good(&format!("{} -n 1 -x rev", forward_to(&new)));
+fn the_output_of_a_command_is_stored_once_for_each_replay() {
+    let (old, new) = brokers("--lease 1s --backoff-initial 1ms", "");
+    old.good("send orders a");
+    for version in ["faulty", "fixed"] {
+        // The first worker is killed while its output waits for the paused target, which then stores it.
+        let mut worker = old.command(&forward_to(&new));
+        worker.args(["-x", &format!("kill -STOP {}; echo {version} $$; echo >&2", new.pid())]);
+        let mut worker = worker.spawn().unwrap();
+        worker.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        std::thread::sleep(Duration::from_millis(200));
+        worker.kill().unwrap();
+        worker.wait().unwrap();
+        signal(new.pid(), "CONT");
+        forward_output(&old, &new, &format!("echo {version} $$"));
         assert_eq!(backlog(&old), 0);
-        old.good("subscription seek orders work earliest --yes");
+        old.good("subscription replay orders work earliest --yes");
     }
-    assert_eq!(payloads(&new).concat().trim_end(), "ba");
+    let stored = payloads(&new);
+    let versions: Vec<_> = stored.iter().flat_map(|it| it.split(' ').next()).collect();
+    assert_eq!(versions, ["faulty", "fixed"]);
+}
+
+#[test]
+fn a_replay_without_a_history_fails_if_its_output_is_dropped() {
+    let (old, new) = brokers("", "");
+    old.good("topic update orders --retention 0 --yes");
+    old.good("subscription create orders keeps");
+    old.good("send orders a");
+    forward_output(&old, &new, "printf faulty");
+    old.good("subscription replay orders work earliest --yes");
+    let replayed = forward_output(&old, &new, "printf fixed");
+    assert!(replayed.err.contains("0 succeeded, 1 failed"), "{replayed:?}");
+    assert_eq!(backlog(&old), 1);
+}
+
+#[test]
+fn a_copy_has_what_is_left_of_its_attempts_and_time_to_live() {
+    let (old, new) = brokers("--backoff-initial 1ms", "");
+    new.good("subscription create copy work");
+    old.good("send orders retried --max-attempts 3");
+    old.good("receive orders work --nack -n 1");
+    old.good(&format!("{} -n 1", forward_to(&new)));
+    assert_eq!(new.json("message explain copy work 0")["max_attempts"], 2);
+
+    // Unlike a queue, a stream delivers a message however little time it has left.
+    let (old, _) = brokers("--mode stream", "");
+    old.good("send orders expired --ttl 1ms");
+    old.good("send orders lasting --ttl 1h");
+    old.good(&format!("{} -n 2", forward_to(&new)));
+    new.wait_for("subscription show copy work", |view| view["dead"] == 1 && view["backlog"] == 2);
+}
+
+#[test]
+fn the_copy_of_a_redriven_message_does_not_expire() {
+    let (old, new) = brokers("", "");
+    new.good("subscription create copy work");
+    old.good("send orders a --ttl 1ms");
+    old.wait_for("subscription show orders work", |view| view["dead"] == 1);
+    old.good("dead-letters redrive orders work --all --wait");
+    old.good(&format!("{} -n 1", forward_to(&new)));
+    assert_eq!(new.good("receive copy work -n 1 -t 20s").out, "a\n");
+}
+
+#[test]
+fn a_queue_of_tasks_is_not_moved() {
+    let (old, new) = brokers("--task-order fair", "");
+    old.good("send orders {} -H millpond-task=charge");
+    let refused = old.ends_with(2, &format!("{} -n 1", forward_to(&new)));
+    assert!(refused.err.contains("queue of tasks"), "{refused:?}");
+    assert_eq!(backlog(&old), 1);
 }
 
 #[test]

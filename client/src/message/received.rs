@@ -1,6 +1,8 @@
 //! The content of a received message. It consists of slices of the receive buffer, so it is copied only if it spans
 //! chunks.
 
+use std::time::Duration;
+
 use bytes::{Buf, Bytes};
 use millpond_protocol::call::{JOB_ID_HEADER, JOB_LAST_ATTEMPT_HEADER};
 use millpond_protocol::hot::{DeliverMeta, Delivered};
@@ -23,9 +25,16 @@ pub struct Received {
     key_and_headers: Bytes,
     key_bytes: usize,
     payload: Bytes,
-    /// The message's own `max_attempts`, or 0.
-    max_attempts: u16,
+    own: OwnSettings,
     is_damaged: bool,
+}
+
+/// The settings that a message was published with. 0 stands for none.
+#[derive(Copy, Clone, Debug, Default)]
+struct OwnSettings {
+    ttl_ms: u32,
+    max_attempts: u16,
+    backoff_initial_ms: u32,
 }
 
 impl Received {
@@ -37,12 +46,16 @@ impl Received {
                 view.fixed_bytes(),
                 view.key().len(),
                 view.payload().len(),
-                view.max_attempts(),
+                OwnSettings {
+                    ttl_ms: view.ttl_ms(),
+                    max_attempts: view.max_attempts(),
+                    backoff_initial_ms: view.backoff_initial_ms(),
+                },
             )),
             // The broker sends no bytes for a corrupt message.
             _ => None,
         };
-        let (fixed_bytes, key_bytes, payload_bytes, max_attempts) = parts.unwrap_or_default();
+        let (fixed_bytes, key_bytes, payload_bytes, own) = parts.unwrap_or_default();
         if parts.is_none() {
             rest.clear();
         }
@@ -60,7 +73,7 @@ impl Received {
             key_and_headers,
             key_bytes,
             payload: rest,
-            max_attempts,
+            own,
             is_damaged: parts.is_none(),
         }
     }
@@ -143,11 +156,31 @@ impl Received {
         self.header(JOB_LAST_ATTEMPT_HEADER).is_some()
     }
 
-    /// Returns the limit that overrides the subscription's `max_attempts`. A dead letter still carries the limit of the
-    /// original message, but the broker does not apply it in the dead-letter topic.
-    pub(crate) fn own_max_attempts(&self) -> Option<u32> {
-        let applies = self.max_attempts > 0 && self.header(REASON_HEADER).is_none();
-        applies.then_some(u32::from(self.max_attempts))
+    /// Returns the limit that overrides the subscription's `max_attempts`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn own_max_attempts(&self) -> Option<u32> {
+        self.applied(self.own.max_attempts.into())
+    }
+
+    /// Returns the time to live that the message was published with.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn own_ttl(&self) -> Option<Duration> {
+        self.applied(self.own.ttl_ms).map(|ms| Duration::from_millis(ms.into()))
+    }
+
+    /// Returns the wait that overrides the subscription's first backoff.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn own_backoff_initial(&self) -> Option<Duration> {
+        self.applied(self.own.backoff_initial_ms).map(|ms| Duration::from_millis(ms.into()))
+    }
+
+    /// Returns one of its own settings, if that applies. A dead letter still carries those of the original message, but the
+    /// broker does not apply them in the dead-letter topic.
+    fn applied(&self, setting: u32) -> Option<u32> {
+        (setting > 0 && self.header(REASON_HEADER).is_none()).then_some(setting)
     }
 }
 

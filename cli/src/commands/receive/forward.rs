@@ -8,6 +8,7 @@ use millpond_client::{
     Delivery, Error, ErrorClass, ErrorCode, Message, SubscriptionConfig, SubscriptionMode,
     WireError,
 };
+use millpond_protocol::call::MessageOutcome;
 use millpond_protocol::limits::ACK_OUTPUT_BYTES_MAX;
 
 use super::target::Target;
@@ -19,6 +20,10 @@ use crate::process::exec::CaptureError;
 pub const OUTPUT_BYTES_MAX: usize = ACK_OUTPUT_BYTES_MAX - (4 << 10);
 /// The delay before a message runs again if the broker could not take its output in time.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
+
+/// The reason of an attempt whose output the other broker may have dropped wrongly.
+const DROPPED_REPLAY: &str = "the target has the output of an earlier run, and drops this one until its \
+    --idempotency-window has passed; a replay gets through at once if the source topic had a --retention at that run";
 
 /// The result of forwarding one output.
 pub enum Forwarded {
@@ -56,11 +61,12 @@ pub async fn forward(
     let output = output.map(|payload| Message::new(payload).key(delivery.key()));
     let (error, delivery) = match output {
         Some(output) if target.is_on_other_broker() => {
-            match target.store(&delivery, output).await {
-                Ok(()) => {
+            match store(&delivery, target, output).await {
+                Ok(true) => {
                     delivery.ack().await?;
                     return Ok(Forwarded::Done);
                 }
+                Ok(false) => return Ok(Forwarded::Failed(delivery, DROPPED_REPLAY.to_owned())),
                 Err(error) => (error, delivery),
             }
         }
@@ -92,4 +98,13 @@ pub async fn forward(
         }
         _ => Forwarded::Aborted(delivery, error.into()),
     })
+}
+
+/// Stores the output on another broker. Returns false if it was dropped as a repeat, although it may be that of a replay.
+async fn store(delivery: &Delivery, target: &Target, output: Message) -> Result<bool, Error> {
+    let state = target.origin.explain(delivery).await?;
+    let ack = state.earlier.iter().rfind(|earlier| earlier.outcome == MessageOutcome::Acked);
+    let is_new = target.store(delivery, ack.map(|ack| ack.at), output).await?;
+    // Without a history, a replay shows only in that the count of deliveries starts again, while their number rises.
+    Ok(is_new || ack.is_some() || delivery.delivery() <= state.deliveries)
 }

@@ -7,6 +7,7 @@ mod browse;
 mod forward;
 mod message;
 mod notices;
+mod origin;
 mod queue;
 mod release;
 mod sink;
@@ -188,7 +189,8 @@ pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> 
                 let text = "--forward names the topic that the messages come from, so they would circle forever";
                 return Err(Failure::Conflict(text.to_owned()));
             }
-            _ => {}
+            (Some(target), None) => target.origin.check_movable().await?,
+            (None, _) => {}
         }
         Ok::<_, Failure>((runner, client, view, target))
     };

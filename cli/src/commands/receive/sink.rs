@@ -52,8 +52,7 @@ impl<'a> Sink<'a> {
     ) -> Vec<Result<(), Failure>> {
         let written = match self {
             Self::Topic(target) => {
-                let sources: Vec<_> = messages.iter().map(|one| &one.message).collect();
-                let copied = limits.finish(target.copy(&sources), COPY_GRACE).await;
+                let copied = limits.finish(target.copy(messages), COPY_GRACE).await;
                 return copied.unwrap_or_else(|stop| vec![Err(Failure::Stopped(stop))]);
             }
             Self::Output(format) => print(messages, format),

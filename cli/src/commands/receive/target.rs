@@ -1,16 +1,18 @@
 //! The topic that `receive --forward` names, on the same broker or on another.
 //!
 //! No transaction spans two brokers. So a message is stored first, under an idempotency key that is made of its place in
-//! the source, and acknowledged afterwards. If it is delivered again in between, the target drops the repeat.
+//! the source, and acknowledged afterwards. If it is delivered again in between, the target drops the repeat. A replay
+//! may give a command's output other contents, so that key also has the time of the previous ack.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use millpond_client::{Client, Error, Message, Producer, Received, SubscriptionView};
-use millpond_protocol::message::is_broker_header;
+use millpond_client::{Client, Error, Message, Producer, Received, SubscriptionView, Timestamp};
 use parking_lot::Mutex;
 
+use super::origin::Origin;
+use super::sink::Outgoing;
 use crate::commands::send::totals::Totals;
 use crate::connect::connect;
 use crate::failure::Failure;
@@ -20,7 +22,8 @@ use crate::output::Format;
 #[derive(Clone, Debug, Args)]
 pub struct ForwardArgs {
     /// Move each message to this topic instead of printing it. `millpond://HOST:PORT/TOPIC` or `https://HOST:PORT/TOPIC`
-    /// names a topic of another broker. A message is stored there once, and acknowledged only after that.
+    /// names a topic of another broker. A message is stored there once, and acknowledged only after that. A queue of
+    /// tasks cannot be moved.
     ///
     /// With --exec, the command's standard output is published in its place, with the same key. Empty output publishes
     /// nothing.
@@ -76,6 +79,7 @@ impl ForwardArgs {
 /// An open topic to forward to.
 pub struct Target {
     pub topic: String,
+    pub origin: Origin,
     /// The connection to the other broker, if the topic is on one.
     other: Option<Client>,
     /// Whether the messages come from this very topic.
@@ -113,6 +117,7 @@ impl Target {
         let producer = broker.producer(topic).open().await.map_err(|error| failed(error.into()))?;
         Ok(Some(Self {
             topic: topic.to_owned(),
+            origin: Origin::new(client, source),
             is_source: topic == source.topic && store_id(broker) == Some(source_store),
             other,
             producer,
@@ -125,33 +130,40 @@ impl Target {
         self.other.is_some()
     }
 
-    /// Stores `message` in place of `source`, unless the topic has it already.
-    pub async fn store(&self, source: &Received, message: Message) -> Result<(), Error> {
-        let mut producer = self.producer.clone();
-        producer.enqueue(self.keyed(source, message)).await?.await.map(drop)
+    /// Stores the `output` for `source`, and returns false if the topic has one already. `acked_at` is the time of the ack
+    /// after which `source` was replayed.
+    pub async fn store(
+        &self,
+        source: &Received,
+        acked_at: Option<Timestamp>,
+        output: Message,
+    ) -> Result<bool, Error> {
+        let replay = acked_at.map(|at| format!("-{}", at.0)).unwrap_or_default();
+        let output = output.with_idempotency_key(self.key(source) + &replay);
+        Ok(!self.producer.clone().enqueue(output).await?.await?.duplicate)
     }
 
     /// Stores copies of the messages in order, and returns their results. Those without a result were not sent.
-    pub async fn copy(&self, sources: &[&Received]) -> Vec<Result<(), Failure>> {
+    pub async fn copy(&self, sources: &[Outgoing]) -> Vec<Result<(), Failure>> {
+        let copies = self.origin.copies(sources).await;
+        let copies = copies.unwrap_or_else(|error| vec![Err(error.into())]);
+        let sources = sources.iter().map(|source| &source.message);
         let mut producer = self.producer.clone();
         let mut receipts = Vec::new();
         let mut unsent = None;
-        for source in sources {
-            if source.is_damaged() {
-                let text = "the message is corrupt; remove it with `millpond message cancel`";
-                unsent = Some(not_stored(source, Failure::Refused(text.to_owned())));
-                break;
-            }
-            match producer.enqueue(self.keyed(source, copy_of(source))).await {
-                Ok(receipt) => receipts.push(receipt),
-                Err(error) => {
-                    unsent = Some(not_stored(source, error.into()));
+        for (source, copy) in sources.zip(copies) {
+            let key = self.key(source);
+            let sent = async { Ok(producer.enqueue(copy?.with_idempotency_key(key)).await?) };
+            match sent.await {
+                Ok(receipt) => receipts.push((source, receipt)),
+                Err(failure) => {
+                    unsent = Some(not_stored(source, failure));
                     break;
                 }
             }
         }
         let mut results = Vec::new();
-        for (source, receipt) in sources.iter().zip(receipts) {
+        for (source, receipt) in receipts {
             let stored = receipt.await.map(|receipt| self.totals.lock().add(&receipt));
             results.push(stored.map_err(|error| not_stored(source, error.into())));
         }
@@ -173,19 +185,10 @@ impl Target {
         }
     }
 
-    fn keyed(&self, source: &Received, message: Message) -> Message {
+    fn key(&self, source: &Received) -> String {
         // The time distinguishes two messages that have had the same offset, before and after a restore.
-        let key = format!("{}-{}-{}", self.key_prefix, source.offset(), source.published_at().0);
-        message.with_idempotency_key(key)
+        format!("{}-{}-{}", self.key_prefix, source.offset(), source.published_at().0)
     }
-}
-
-/// Returns a new message with the payload, the key, the priority and the publisher's headers of `source`.
-fn copy_of(source: &Received) -> Message {
-    let mut copy = Message::new(source.payload().clone()).key(source.key());
-    let headers = source.headers().filter(|(name, _)| !is_broker_header(name));
-    copy.headers = headers.map(|(name, value)| (name.to_owned(), value.to_vec().into())).collect();
-    copy.without_idempotency_key().without_coalesce_key()
 }
 
 fn not_stored(source: &Received, cause: Failure) -> Failure {

@@ -21,7 +21,7 @@ use millpond_client::Client;
 pub use self::control::{Switch, switch};
 use self::find::QueueArgs;
 pub use self::find::{RUN, TaskArgs, parse_task};
-pub use self::words::shell_word;
+pub use self::words::{TASK_HEADER, shell_word};
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
 use crate::output::Format;

@@ -141,7 +141,9 @@ fn a_replay_without_a_history_fails_if_its_output_is_dropped() {
 fn a_copy_has_what_is_left_of_its_attempts_and_time_to_live() {
     let (old, new) = brokers("--backoff-initial 1ms", "");
     new.good("subscription create copy work");
-    old.good("send orders retried --max-attempts 3");
+    let input = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&input, r#"{"payload": "retried", "max_attempts": 3}"#).unwrap();
+    old.good(&format!("send orders --input jsonl --file {}", input.path().display()));
     old.good("receive orders work --nack -n 1");
     old.good(&format!("{} -n 1", forward_to(&new)));
     assert_eq!(new.json("message explain copy work 0")["max_attempts"], 2);

@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use millpond_client::{
-    Delivery, Error, ErrorClass, ErrorCode, Message, SubscriptionConfig, SubscriptionMode,
-    WireError,
+    Delivery, Error, ErrorClass, ErrorCode, Message, MessageOutcome, SubscriptionConfig,
+    SubscriptionMode, WireError,
 };
-use millpond_protocol::call::MessageOutcome;
 use millpond_protocol::limits::ACK_OUTPUT_BYTES_MAX;
 
 use super::target::Target;

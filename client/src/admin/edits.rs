@@ -158,6 +158,7 @@ impl Client {
             let fitting = matched.min(sum.room.unwrap_or(u64::MAX));
             sum.matched = limit.min(fitting);
             sum.skipped += part.skipped + (matched - fitting);
+            sum.parts += part.parts;
             sum.counted = part.counted;
             sum.next = part.next.filter(|_| sum.matched < limit);
             match sum.next {

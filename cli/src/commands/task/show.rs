@@ -151,7 +151,11 @@ fn failures(task: &TaskStatus, failed: Option<&str>, now: Timestamp) -> Fields {
         let code = failure.code;
         fields.push(("last failure", format!("{at}, with code {code}")));
         fields.extend(failed.map(|id| ("last failed job", id.to_owned())));
-        fields.push(("last error", words::error(&failure.error)));
+        let error = match failure.error.as_str() {
+            "" => "(removed with its job)".to_owned(),
+            error => words::error(error),
+        };
+        fields.push(("last error", error));
     }
     fields.extend(task.last_dead_at.map(|at| ("last dead letter", past(at, now))));
     if let Some(outage) = &task.outage {

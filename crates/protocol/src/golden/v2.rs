@@ -137,7 +137,7 @@ fn protocol_2_has_these_bytes() {
             }
             Call::BulkEdit(arguments) => exchange(&mut listing, name, arguments, &status()),
             Call::CountMatches(arguments) => {
-                exchange(&mut listing, name, arguments, &MatchCount { matched: 11, skipped: 12, next: Some(Offset(501)), room: None, counted: None })
+                exchange(&mut listing, name, arguments, &MatchCount { matched: 11, skipped: 12, next: Some(Offset(501)), room: None, counted: None, parts: 0 })
             }
             Call::ListJobs(arguments) => exchange(&mut listing, name, arguments, &BulkActionList { jobs: vec![BulkActionStatus::default()] }),
             Call::ShowJob(arguments) => exchange(&mut listing, name, arguments, &BulkActionStatus::default()),

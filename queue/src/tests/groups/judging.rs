@@ -149,6 +149,29 @@ fn a_failed_part_makes_the_follow_up_a_dead_letter_that_a_hook_gets() {
 }
 
 #[test]
+fn a_task_shows_the_error_of_its_newest_dead_follow_up() {
+    let mut flows = Flows::new();
+    let home = flows.home;
+    flows.register(home);
+    for parts in [1, 2] {
+        flows.start_with(parts);
+        flows.work_off(flows.work, &[0, 1, 2]);
+    }
+    let last_failure = |flows: &mut Flows| {
+        flows.settle();
+        let tasks = flows.rig.queue.task_statuses(home.sub, &TaskView::default(), flows.rig.now);
+        let failure = tasks.into_iter().find_map(|task| task.last_failure);
+        failure.map(|it| (it.offset.0, it.error))
+    };
+    assert_eq!(last_failure(&mut flows), Some((1, "2 of 2 parts died".to_owned())));
+    let letters = flows.dead_letters(home);
+    let redrive = Change::Redrive(millpond_protocol::control::RedriveTarget::Subscription);
+    assert_eq!(flows.rig.queue.parts_reached(&letters, &redrive, &[Offset(0), Offset(1)]), 3);
+    flows.edit_in(letters, Change::Purge, 1);
+    assert_eq!(last_failure(&mut flows), Some((0, "1 of 1 part died".to_owned())));
+}
+
+#[test]
 fn at_its_deadline_a_follow_up_dies_and_its_parts_go_on() {
     let mut flows = Flows::new();
     let home = flows.home;

@@ -6,7 +6,8 @@ use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId, WireError};
 
 use crate::limits::{PART_PAGE_BYTES_MAX, PART_PAGE_ROWS_MAX, STEP_ROWS_MAX};
 use crate::queue::Queue;
-use crate::state::groups::{Group, Part, PartId, PartState, parts_from};
+use crate::record::{Change, Collection};
+use crate::state::groups::{CascadeKind, Group, Part, PartId, PartState, parts_from};
 
 /// An estimate of the bytes that a listed part takes besides its texts.
 const PART_FIXED_BYTES: usize = 192;
@@ -28,6 +29,26 @@ impl Queue {
         let follow_up = self.groups.id_at(follow_up);
         let group = self.groups.get(follow_up)?;
         self.is_kept(follow_up, &group).then(|| counts_of(&group))
+    }
+
+    /// Returns how many parts a change of these messages would retry or cancel with them, without those of nested groups.
+    #[must_use]
+    pub fn parts_reached(
+        &self,
+        collection: &Collection,
+        change: &Change,
+        offsets: &[Offset],
+    ) -> u64 {
+        let reached = |offset: &Offset| {
+            let (id, kind) = self.cascade_from(collection, change, offset.0)?;
+            let group = self.groups.get(id).filter(|group| self.is_kept(id, group))?;
+            let counts = counts_of(&group);
+            Some(match kind {
+                CascadeKind::Cancel => counts.unfinished,
+                CascadeKind::Redrive => counts.dead,
+            })
+        };
+        offsets.iter().filter_map(reached).sum()
     }
 
     /// Returns the follow-up of a part, unless their group is forgotten.

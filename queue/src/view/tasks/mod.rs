@@ -25,6 +25,8 @@ use crate::state::topic::Topic;
 const CAME_DUE_READ_MAX: usize = 1_000;
 /// The number of keys whose jobs a view reads to find a task's oldest ready one.
 const KEYS_READ_MAX: usize = 1_000;
+/// The number of a task's purged or redriven dead letters that a view passes to find its newest.
+const DEATHS_READ_MAX: usize = 1_000;
 /// A task that has neither jobs, controls nor workers is listed for this long after its last job. That covers a weekly one.
 const LISTED_MS: u64 = 8 * 24 * 3_600_000;
 
@@ -96,7 +98,11 @@ impl Queue {
             Some(name) => *id != TaskId::OTHER && task.name == name,
             None => survey.is_listed(*id, task),
         });
-        let statuses = rows.map(|(id, _)| survey.status(id, oldest.get(&id).copied(), view));
+        let statuses = rows.map(|(id, _)| {
+            let mut status = survey.status(id, oldest.get(&id).copied(), view);
+            status.last_failure = self.group_failure(&survey, id).or(status.last_failure);
+            status
+        });
         Vec::from_iter(statuses.filter(|it| !view.problems_only || !it.problems.is_empty()))
     }
 
@@ -141,6 +147,34 @@ impl Queue {
         let tasks = sub.tasks()?;
         let stated = tasks.stated_attempts(tasks.id(task).unwrap_or_default())?;
         Some(stated.min(sub.config.max_attempts))
+    }
+
+    /// Returns the error of a task's newest dead letter, if that is a follow-up which has died of its parts since the
+    /// task's last failed attempt. Such a death is no attempt, so the task's row lacks its error.
+    fn group_failure(&self, survey: &TaskSurvey<'_>, id: TaskId) -> Option<TaskFailure> {
+        let TaskSurvey { sub, tasks, .. } = survey;
+        let task = tasks.row(id);
+        let failed_at = task.last_failure.as_ref().map(|last| last.at);
+        if task.dead == 0 || task.last_dead_at <= failed_at || self.groups.is_empty() {
+            return None;
+        }
+        let dead = self.topics.get(&sub.dead_topic?)?;
+        let mut cursor = self.task_cursor(dead, std::slice::from_ref(&task.name));
+        let offsets = std::iter::successors(Some(dead.next), |end| cursor.last_below(*end));
+        let letter = offsets
+            .take(DEATHS_READ_MAX)
+            .filter_map(|offset| self.dead_letter_at(dead.id, Offset(offset)))
+            .find(|it| {
+                it.subscription_id == sub.id && tasks.task_of_dead(it.source_offset.0) == Some(id)
+            })?;
+        if Some(letter.dead_at) <= failed_at || !sub.groups.is_unreleased(letter.source_offset.0) {
+            return None;
+        }
+        let mut failure = TaskFailure::default();
+        failure.at = letter.dead_at;
+        failure.offset = letter.source_offset;
+        failure.error = letter.errors.last()?.to_string();
+        Some(failure)
     }
 
     /// Returns `None` unless the subscription is a queue of tasks.

@@ -5,8 +5,8 @@
 
 mod driver;
 
-use millpond_protocol::WireError;
 use millpond_protocol::call::{CountMatches, Counted, MatchCount};
+use millpond_protocol::{Offset, WireError};
 use millpond_queue::{Change, Collection, Queue};
 
 pub use self::driver::drive_bulk_actions;
@@ -24,6 +24,8 @@ properties! {
 
 /// The number of matches by whose sizes the preview of a redrive judges how many fit. It bounds the shard's work.
 const ROOM_SAMPLE_MAX: usize = 10_000;
+/// The number of matches whose parts one query counts.
+const PARTS_SLICE_MAX: usize = 2_000;
 
 impl Handler for CountMatches {
     async fn run(mut self, context: &Context, _: &Caller) -> Result<MatchCount, WireError> {
@@ -41,15 +43,19 @@ impl Handler for CountMatches {
             _ => None,
         };
         let mut counted = earlier.unwrap_or_else(|| Counted::new(search.collection.count_owner()));
+        let collection = search.collection.clone();
+        let change = search.change.clone();
         let mut scan = Scan::new(context, search, usize::MAX);
         let mut count = MatchCount::default();
         let mut first_matches = Vec::new();
+        let mut chosen = Vec::new();
         while let Some(mut candidate) = scan.next_match().await? {
             candidate.is_blocked |= scan.would_be_discarded(&candidate).await?;
             count.matched += u64::from(!candidate.is_blocked);
             count.skipped += u64::from(candidate.is_blocked);
             if !candidate.is_blocked && counted.messages() < limit {
                 counted.push(candidate.offset);
+                chosen.push(candidate.offset);
             }
             if !candidate.is_blocked && first_matches.len() < ROOM_SAMPLE_MAX {
                 first_matches.push(candidate.offset);
@@ -57,6 +63,9 @@ impl Handler for CountMatches {
         }
         count.next = scan.remainder();
         count.counted = Some(counted);
+        if let Some(change) = change {
+            count.parts = count_parts(context, &collection, &change, &chosen).await?;
+        }
         // Each match fits into the topic by itself, but together they may not.
         if let Some((dead, target)) = redrive {
             let room = move |queue: &Queue, _| Ok(queue.redrive_room(dead, &first_matches, target));
@@ -67,4 +76,21 @@ impl Handler for CountMatches {
         }
         Ok(count)
     }
+}
+
+async fn count_parts(
+    context: &Context,
+    collection: &Collection,
+    change: &Change,
+    offsets: &[Offset],
+) -> Result<u64, WireError> {
+    let mut parts = 0;
+    for slice in offsets.chunks(PARTS_SLICE_MAX) {
+        let collection = collection.clone();
+        let change = change.clone();
+        let slice = slice.to_vec();
+        let reached = move |queue: &Queue, _| Ok(queue.parts_reached(&collection, &change, &slice));
+        parts += query(context, reached).await?;
+    }
+    Ok(parts)
 }

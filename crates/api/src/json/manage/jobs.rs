@@ -121,6 +121,11 @@ pub struct JobPreview {
     pub matched: u64,
     /// Matches that it could not change, such as leased messages.
     pub skipped: u64,
+    /// Present if the action reaches the parts of follow-ups: the dead ones that a redrive would retry, or the unfinished
+    /// ones that a cancel would cancel.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "u64"))]
+    pub parts: Option<u64>,
     /// Present for a redrive that its topic's limit may cut short: about how many dead letters fit. It caps the sum of
     /// `matched` over all parts.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -245,6 +250,7 @@ impl From<&MatchCount> for JobPreview {
         Self {
             matched: count.matched,
             skipped: count.skipped,
+            parts: (count.parts > 0).then_some(count.parts),
             room: count.room,
             next: count.next.map(|offset| offset.0),
             counted: None,

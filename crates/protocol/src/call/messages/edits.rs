@@ -213,6 +213,9 @@ tagged! {
         4 => room: Option<u64>,
         /// The matches of this part and of those before it. Brokers before 0.7.0 do not report them.
         5 => counted: Option<Counted>,
+        /// The dead parts that a redrive of the matched follow-ups would retry, or the unfinished ones that a cancel would
+        /// cancel. Some may be matches themselves. Brokers before 0.8.0 do not report them.
+        6 => parts: u64,
     }
 }
 

@@ -105,13 +105,13 @@ tagged! {
 }
 
 tagged! {
-    /// A failed attempt of one of a task's jobs.
+    /// A failed attempt of one of a task's jobs, or the death of a follow-up whose parts have failed.
     #[non_exhaustive]
     pub struct TaskFailure {
         1 => at: Timestamp,
         2 => offset: Offset,
         3 => code: u32,
-        /// A worker's text, so escape it for a terminal.
+        /// A worker's text, so escape it for a terminal. Empty once its job has been removed.
         4 => error: String,
     }
 }

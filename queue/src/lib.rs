@@ -104,6 +104,7 @@ pub use state::volatile::failure_rate::{FailureRate, MostlyFailing};
 pub use state::volatile::forecast::Forecast;
 pub use state::volatile::histogram::Histograms;
 pub use state::volatile::journal::{EndedAttempt, JournalEntry, JournalEvent};
+pub use state::volatile::tally::Flow;
 pub use table::{PageSource, SnapshotDelta, is_page};
 pub use view::words::counted;
 pub use view::{

@@ -5,6 +5,7 @@
 //! task if it has one, and otherwise under the subscription. The queue decides those of tasks, `row` those of
 //! subscriptions and `topics` the rest. All become a [`Problem`], whose commands are in `remedy`.
 
+mod flows;
 mod list;
 mod problem;
 mod remedy;
@@ -19,6 +20,7 @@ use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 
+use self::flows::Flows;
 pub(crate) use self::list::{ProblemSet, list};
 pub(crate) use self::problem::{Code, Errors, Problem, Subject};
 pub use self::remedy::{RemedyStep, remedy, task_remedy};
@@ -33,6 +35,7 @@ pub(crate) use self::waits::{Release, Waits};
 #[derive(Default)]
 pub(crate) struct Symptoms {
     pub streaks: Mutex<Streaks>,
+    pub flows: Mutex<Flows>,
     pub waits: WaitingTasks,
     /// The setting `problems.late_after_ms`, from the start of the broker on.
     pub late_after_ms: OnceLock<u64>,

@@ -121,6 +121,9 @@ fn subscription_remedy(kind: &str, at: &str) -> String {
         "late" => format!(
             "see what holds its messages with `millpond subscription show {at}`; add consumers, or raise its limits"
         ),
+        "dropping" => format!(
+            "see the causes in the ledger of `millpond subscription show {at}`; add consumers, or raise the time to live or the topic's limit"
+        ),
         "no_consumers" => "start its workers".to_owned(),
         "no_handler" => {
             format!("see why with `millpond message list {at}` and `millpond message explain`")

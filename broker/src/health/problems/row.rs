@@ -8,6 +8,7 @@ use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::scope::Action;
 use millpond_queue::{Activity, MostlyFailing, counted};
 
+use super::flows::Rates;
 use super::streaks::{DEAD_NEW_MS, Streak};
 use super::{Code, Problem, Subject, Symptoms, Waits};
 use crate::shard::admin::push;
@@ -24,6 +25,7 @@ pub(super) struct Reading {
     pub activity: Activity,
     /// Whether anything but its own limits and order keeps it from delivering.
     pub is_blocked: bool,
+    pub has_ledger: bool,
     /// `None` unless it is a queue of tasks. It has at least those with a problem.
     pub tasks: Option<Vec<TaskStatus>>,
 }
@@ -35,6 +37,7 @@ pub(crate) struct Row {
     pub failing: Option<Streak>,
     /// `None` for a queue of tasks, whose tasks are judged one by one.
     pub mostly_failing: Option<MostlyFailing>,
+    pub rates: Option<Rates>,
     pub waits: Waits,
     /// The kinds of its own problems and of those of its tasks. Here and below, the most urgent comes first.
     pub problems: Vec<Kind>,
@@ -59,6 +62,7 @@ impl Row {
             let mostly_failing = streaks.mostly_failing(id, now).filter(|_| tasks.is_none());
             (streaks.lasting(id), mostly_failing, streaks.deaths(id))
         };
+        let rates = symptoms.flows.lock().rates(id).filter(|_| reading.has_ledger);
         let mut row = Self {
             waits: match reading.view.backlog {
                 0 => Waits::new(),
@@ -68,6 +72,7 @@ impl Row {
             activity: reading.activity,
             failing,
             mostly_failing,
+            rates,
             problems: Vec::new(),
             own_problems: Vec::new(),
             task_problems: Vec::new(),
@@ -113,9 +118,20 @@ impl Row {
         self.hidden = self.task_problems.drain(..).map(hide).collect();
     }
 
+    /// Returns how long the ready and the leased messages will last, if there are any and the consumers are gaining on them.
+    pub fn empty_in_ms(&self) -> Option<u64> {
+        let lead_per_s = self.rates?.lead_per_s?;
+        let due = self.view.ready + self.view.in_flight;
+        (due > 0).then(|| (due as f64 * 1_000.0 / lead_per_s).ceil() as u64)
+    }
+
     pub(super) fn all_problems(&self) -> impl Iterator<Item = &Problem> {
         let own = self.own_problems.iter();
         own.chain(&self.task_problems).chain(&self.hidden)
+    }
+
+    fn dropped(&self) -> u64 {
+        self.rates.map_or(0, |rates| rates.dropped)
     }
 
     fn subject(&self, task: Option<String>) -> Subject {
@@ -191,6 +207,7 @@ impl Row {
             (Kind::NewDeadLetters, has_new_dead && !is_death_explained),
             (Kind::NoConsumers, is_unserved),
             (Kind::Paused, view.paused),
+            (Kind::Dropping, self.dropped() > 0),
             (Kind::Late, is_late && !a_task_has(TaskProblemKind::Late)),
             (Kind::Stalled, is_stalled && !(is_open || is_unserved || is_held)),
             (Kind::DeadLetters, view.dead > 0 && !has_new_dead && !is_death_explained),
@@ -221,6 +238,7 @@ impl Row {
                 problem.size = view.backlog;
             }
             Kind::NewDeadLetters => problem.size = deaths,
+            Kind::Dropping => problem.size = self.dropped(),
             Kind::NoConsumers => {
                 let idle_ms = activity.last_take_at.map(|at| now.ms_since(at));
                 let mut waits_ms = idle_ms.into_iter().chain(view.oldest_ready_ms);
@@ -248,6 +266,10 @@ impl Row {
             Kind::NewDeadLetters => format!("has {letters}, the latest from the last hour"),
             Kind::NoConsumers => "has no consumers".to_owned(),
             Kind::Paused => "is paused".to_owned(),
+            Kind::Dropping => format!(
+                "has dropped {} in the last minute, on expiry or at its topic's limit",
+                counted(self.dropped(), "unfinished message")
+            ),
             Kind::Late => {
                 let age = format_ms(self.view.oldest_ready_ms.unwrap_or(0));
                 format!("has a message that has been ready for {age}")

@@ -8,7 +8,6 @@ use millpond_protocol::control::StatusView;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use millpond_queue::{ConsumerInfo, Orphans, TakerInfo};
 
-use super::stats::Flows;
 use crate::health::problems::{Page, ProblemSet, Row, Scan};
 use crate::service::Context;
 use crate::service::access::auth::Caller;
@@ -26,7 +25,6 @@ pub(crate) struct Overview {
     pub status: StatusView,
     /// The problems of topics and schedules.
     pub topic_problems: ProblemSet,
-    pub flows: Flows,
     pub orphans: Vec<Orphans>,
     scan: Scan,
 }
@@ -41,7 +39,6 @@ impl Overview {
 /// One subscription with its consumers.
 pub(crate) struct Details {
     pub row: Row,
-    pub flows: Flows,
     pub consumers: Vec<ConsumerInfo>,
     pub takers: Vec<TakerInfo>,
     pub lanes: Option<LaneCounts>,
@@ -66,7 +63,7 @@ pub(crate) async fn overview(
         visible.take(ORPHANS_MAX).collect::<Vec<_>>()
     });
     let orphans = orphans.await.map_err(|_| stopped())?;
-    let value = Overview { status, topic_problems, flows: context.stats.flows(), orphans, scan };
+    let value = Overview { status, topic_problems, orphans, scan };
     Ok(Reply { value, effects, permit })
 }
 
@@ -94,7 +91,6 @@ pub(crate) async fn details(
     let row = rows.map_err(|_| stopped())?.pop();
     Ok(Details {
         row: row.ok_or_else(|| WireError::new(ErrorCode::UnknownSubscription, text))?,
-        flows: context.stats.flows(),
         consumers,
         takers,
         lanes,

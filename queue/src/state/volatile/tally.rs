@@ -8,6 +8,7 @@ use millpond_protocol::call::{Durations, Figures};
 use super::counters::SubscriptionCounters;
 use super::histogram::Histograms;
 use crate::state::subscription::lease::LeaseRun;
+use crate::state::subscription::ledger::{Cause, Ledger};
 use crate::state::subscription::redelivery::Retries;
 use crate::state::topic::{Index, Topic};
 
@@ -18,6 +19,20 @@ pub(crate) struct Tally {
     histograms: Histograms,
     /// The subscription's counters at the last collection.
     counted: SubscriptionCounters,
+    /// The totals of its ledger at the last collection.
+    flow: Flow,
+}
+
+/// The messages that have entered and left a subscription, by its ledger.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Flow {
+    /// Less those that a filter has excluded or a newer message has replaced, because they add no work. That may turn
+    /// out only in a later collection, whose count is then negative.
+    pub entered: i64,
+    /// Acks and dead letters.
+    pub finished: u64,
+    /// Expired or evicted, without a dead letter.
+    pub dropped: u64,
 }
 
 impl Tally {
@@ -82,6 +97,7 @@ impl Tally {
     pub fn take(&mut self, counters: SubscriptionCounters) -> (Figures, Histograms) {
         let before = std::mem::take(self);
         self.counted = counters;
+        self.flow = before.flow;
         let mut figures = Figures::default();
         figures.acked = counters.acked.saturating_sub(before.counted.acked);
         figures.failed = counters.failed.saturating_sub(before.counted.failed);
@@ -89,5 +105,22 @@ impl Tally {
         figures.waiting = before.waiting;
         figures.running = before.running;
         (figures, before.histograms)
+    }
+
+    /// Returns the ledger's changes since the last call, if the topic ends at `next`.
+    pub fn take_flow(&mut self, ledger: &Ledger, next: u64) -> Flow {
+        let sum = |one, other| ledger.finished(one).wrapping_add(ledger.finished(other));
+        let needless = sum(Cause::Filtered, Cause::Replaced);
+        let totals = Flow {
+            entered: ledger.entered(next).wrapping_sub(needless).cast_signed(),
+            finished: sum(Cause::Acked, Cause::DeadLettered),
+            dropped: sum(Cause::Expired, Cause::Dropped),
+        };
+        let before = std::mem::replace(&mut self.flow, totals);
+        Flow {
+            entered: totals.entered.wrapping_sub(before.entered),
+            finished: totals.finished.saturating_sub(before.finished),
+            dropped: totals.dropped.saturating_sub(before.dropped),
+        }
     }
 }

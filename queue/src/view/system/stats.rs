@@ -10,6 +10,7 @@ use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
 
 use crate::queue::Queue;
 use crate::state::volatile::histogram::Histograms;
+use crate::state::volatile::tally::Flow;
 use crate::view::backlog::{ScanBudget, oldest_ready_ms};
 
 /// A slice ends with the topic at which it has visited this many topics and subscriptions.
@@ -26,6 +27,8 @@ pub struct StatsSlice {
     pub rows: Vec<(StatsSource, Figures)>,
     /// The distributions of the rows that have durations.
     pub histograms: BTreeMap<StatsSource, Histograms>,
+    /// The subscriptions whose ledgers have changed.
+    pub flows: Vec<(SubscriptionId, Flow)>,
     /// Where the next slice starts, unless this is the last one.
     pub next: Option<TopicId>,
     /// Whether the figures are worthless, because the state was recovered or replaced after the last collection began.
@@ -74,6 +77,10 @@ impl Queue {
                     let (mut figures, histograms) = sub.tally.take(sub.counters);
                     if histograms != Histograms::default() {
                         slice.histograms.insert((*id, Some(sub.id)), histograms);
+                    }
+                    let flow = sub.ledger.as_ref().map(|it| sub.tally.take_flow(it, topic.next));
+                    if let Some(flow) = flow.filter(|it| *it != Flow::default()) {
+                        slice.flows.push((sub.id, flow));
                     }
                     figures.backlog = sub.backlog(topic.next);
                     slice.rows.push(((*id, Some(sub.id)), figures));

@@ -6,18 +6,17 @@ use std::sync::Arc;
 
 use millpond_api::json::request::query::{self, Sort};
 use millpond_api::json::{
-    self, Breaker, Counters, Failing, Lanes, Session, SubscriptionActivity, SubscriptionRow, Time,
-    TopicOverview, TopicRow, Totals,
+    self, Breaker, Counters, Failing, Lanes, Problem as Kind, Session, SubscriptionActivity,
+    SubscriptionRow, Time, TopicOverview, TopicRow, Totals,
 };
 use millpond_protocol::call::{ShowStats, StatsSpan, TaskProblemKind};
-use millpond_protocol::control::{SubscriptionView, TopicView};
+use millpond_protocol::control::TopicView;
 use millpond_queue::{ConsumerInfo, Orphans, TakerInfo};
 
 use crate::health::problems::{self, Code, Problem, Row, Waits};
 use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, ok};
 use crate::service::monitoring::overview::{self, Overview};
-use crate::service::monitoring::stats::Flows;
 
 /// The maximum number of subscriptions listed as needing attention.
 const ATTENTION_MAX: usize = 20;
@@ -58,19 +57,19 @@ pub(crate) async fn show(mut request: ApiRequest) -> Handled {
         let troubled = rows.iter().filter(|row| !row.problems.is_empty());
         attention.add(troubled, |row| (row.problems[0], Reverse(row.view.backlog + row.view.dead)));
         let matching = rows.iter().filter(|row| is_match(row));
-        matches.add(matching, |row| Reverse(sort_key(sort, &row.view)));
+        matches.add(matching, |row| Reverse(sort_key(sort, row)));
     }
     let topic_problems = problems::list(std::mem::take(&mut reply.value.topic_problems));
-    let Overview { status, flows, orphans, .. } = &reply.value;
+    let Overview { status, orphans, .. } = &reply.value;
 
     ok(&json::Overview {
         broker: status.into(),
         totals,
         attention_total: attention.total,
-        attention: attention.first.iter().map(|it| row(it, flows)).collect(),
+        attention: attention.first.iter().map(|it| row(it)).collect(),
         topic_problems: topic_problems.problems.iter().map(Into::into).collect(),
         matches: matches.total,
-        subscriptions: matches.first.iter().skip(window.skip).map(|it| row(it, flows)).collect(),
+        subscriptions: matches.first.iter().skip(window.skip).map(|it| row(it)).collect(),
         deleted_with_dead: orphans.iter().map(deleted).collect(),
     })
 }
@@ -112,7 +111,7 @@ pub(crate) async fn activity(request: ApiRequest) -> Handled {
     let details = overview::details(&request.context, &request.caller, topic, subscription);
     let details = Box::pin(details).await?;
     ok(&SubscriptionActivity {
-        row: row(&details.row, &details.flows),
+        row: row(&details.row),
         now: Time(details.now),
         sessions: details.consumers.iter().map(session).collect(),
         takers: details.takers.iter().map(taker).collect(),
@@ -161,10 +160,26 @@ impl Ranking {
 }
 
 /// Returns the figure to sort by, greatest first. The sort is stable, and the rows start in name order.
-fn sort_key(sort: Sort, view: &SubscriptionView) -> u64 {
+fn sort_key(sort: Sort, row: &Row) -> u64 {
+    let view = &row.view;
+    // The bits of numbers that are not negative are in the same order as the numbers.
+    let rate = |per_second: Option<f64>| per_second.unwrap_or(0.0).to_bits();
     match sort {
         Sort::Name => 0,
+        Sort::Status => {
+            // A status leaves dead letters out, because they have a figure of their own.
+            let mut problems = row.problems.iter().copied();
+            let stall = problems.find(|it| !matches!(it, Kind::NewDeadLetters | Kind::DeadLetters));
+            stall.map_or(row.activity.is_consumed.into(), |kind| u64::MAX - kind as u64)
+        }
         Sort::Backlog => view.backlog,
+        Sort::In => rate(row.rates.map(|it| it.in_per_s)),
+        Sort::Out => rate(row.rates.map(|it| it.out_per_s)),
+        Sort::Dropped => rate(row.rates.map(|it| it.dropped_per_s)),
+        Sort::EmptyIn if view.ready + view.in_flight == 0 => 0,
+        Sort::EmptyIn => row.empty_in_ms().unwrap_or(u64::MAX),
+        Sort::InFlight => view.in_flight,
+        Sort::Scheduled => view.scheduled,
         Sort::Dead => view.dead,
         Sort::Oldest => view.oldest_ready_ms.unwrap_or(0),
     }
@@ -202,8 +217,8 @@ fn deleted(orphans: &Orphans) -> json::DeletedSubscription<'_> {
     }
 }
 
-fn row<'a>(
-    Row {
+fn row(row: &Row) -> SubscriptionRow<'_> {
+    let Row {
         view,
         activity,
         failing,
@@ -213,9 +228,7 @@ fn row<'a>(
         own_problems,
         task_problems,
         ..
-    }: &'a Row,
-    flows: &Flows,
-) -> SubscriptionRow<'a> {
+    } = row;
     let counters = &activity.counters;
     let of_rate = mostly_failing.map(|rate| Failing {
         attempts: rate.failed,
@@ -238,9 +251,12 @@ fn row<'a>(
             failed: counters.failed,
             dead: counters.dead,
         },
-        rates: flows
-            .rates(view.id)
-            .map(|it| json::Rates { in_per_s: it.in_per_s, out_per_s: it.out_per_s }),
+        rates: row.rates.map(|it| json::Rates {
+            in_per_s: it.in_per_s,
+            out_per_s: it.out_per_s,
+            dropped_per_s: it.dropped_per_s,
+            empty_in_ms: row.empty_in_ms(),
+        }),
         last_dead_at: activity.last_dead_at.map(Time),
         consumed: activity.is_consumed,
         last_take_at: activity.last_take_at.map(Time),

@@ -16,7 +16,8 @@ const REMEDY_BYTES_MAX: usize = 500;
 /// These are never news. Old dead letters were posted while they were new.
 const NEVER_POSTED: [&str; 2] = ["dead_letters", "stopping"];
 /// The problems that a busy broker, a short pause or a rolling upgrade has too.
-const ROUTINE: [&str; 8] = [
+const ROUTINE: [&str; 9] = [
+    "dropping",
     "paused",
     "task_paused",
     "stalled",

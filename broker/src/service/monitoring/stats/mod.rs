@@ -13,7 +13,6 @@ use millpond_protocol::call::{ShowStats, Stats, StatsSpan, TokenLimits};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId, WireError};
 use millpond_queue::{Queue, StatsSource};
 
-pub(crate) use self::series::Flows;
 use self::series::{Interval, Row, Series};
 use crate::runner::thread::Stopped;
 use crate::service::Context;
@@ -23,8 +22,6 @@ use crate::shard::admin::{subscriptions, topics};
 
 /// The time between two collections.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
-/// The period of the rates in an overview.
-const RATES_PERIOD_MS: u64 = 60_000;
 
 pub(crate) struct Statistics {
     hour: Mutex<Series>,
@@ -49,11 +46,6 @@ impl Statistics {
             day: Mutex::new(Series::new(86_400_000, 300_000, rows_max)),
             rows_max,
         }
-    }
-
-    /// Returns the flows of about the last minute.
-    pub fn flows(&self) -> Flows {
-        self.series(StatsSpan::Hour).flows(RATES_PERIOD_MS)
     }
 
     fn series(&self, span: StatsSpan) -> MutexGuard<'_, Series> {
@@ -87,6 +79,7 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
         return Ok(start);
     }
     let mut rows = Vec::new();
+    let mut flows = Vec::new();
     let mut from = None;
     let mut is_first = false;
     let mut histograms = BTreeMap::new();
@@ -94,6 +87,7 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
         let slice = context.shard.inspect(move |shard| shard.collect_stats(from, end));
         let mut slice = slice.await?;
         rows.append(&mut slice.rows);
+        flows.append(&mut slice.flows);
         histograms.append(&mut slice.histograms);
         from = slice.next;
         is_first = is_first || slice.is_first;
@@ -101,8 +95,12 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
             break;
         }
     }
-    if !is_first {
-        context.health.symptoms().streaks.lock().update(&rows, end);
+    let symptoms = context.health.symptoms();
+    if is_first {
+        symptoms.flows.lock().restart(end);
+    } else {
+        symptoms.flows.lock().update(flows, end);
+        symptoms.streaks.lock().update(&rows, end);
         // Only the series are limited. A failing subscription must be noticed, however many others there are.
         let rows = rows.into_iter().take(context.stats.rows_max).map(|(source, figures)| {
             (source, figures, histograms.remove(&source).unwrap_or_default())

@@ -6,10 +6,10 @@
 //! In an incident, a coarse view of the whole hour is worth more than a fine view of its last minutes. Times are a
 //! count, a sum, a maximum and a histogram, which add up where percentiles would not.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use millpond_protocol::Timestamp;
 use millpond_protocol::call::{Figures, StatsPoint};
-use millpond_protocol::{SubscriptionId, Timestamp};
 use millpond_queue::{Histograms, StatsSource};
 
 pub(super) type Row = (StatsSource, Figures, Histograms);
@@ -31,41 +31,6 @@ pub(super) struct Series {
     step_ms: u64,
     rows_max: usize,
     intervals: VecDeque<Interval>,
-}
-
-/// The messages that have entered and left the subscriptions in a recent period.
-#[derive(Debug, Default)]
-pub(crate) struct Flows {
-    period_ms: u64,
-    /// An idle subscription has none.
-    counts: BTreeMap<SubscriptionId, Flow>,
-}
-
-#[derive(Copy, Clone, Debug, Default)]
-struct Flow {
-    finished: u64,
-    backlog_before: u64,
-    backlog_after: u64,
-}
-
-#[derive(Copy, Clone, Debug, PartialEq)]
-pub(crate) struct Rates {
-    pub in_per_s: f64,
-    pub out_per_s: f64,
-}
-
-impl Flows {
-    /// Returns a subscription's rates, unless too little has been collected.
-    ///
-    /// The rate in follows from the backlog, because the topic's publishes would include what a filter excludes, and
-    /// leave out redrives.
-    pub fn rates(&self, id: SubscriptionId) -> Option<Rates> {
-        let flow = self.counts.get(&id).copied().unwrap_or_default();
-        let entered = (flow.finished + flow.backlog_after).saturating_sub(flow.backlog_before);
-        let per_second = |count: u64| count as f64 * 1_000.0 / self.period_ms as f64;
-        (self.period_ms > 0)
-            .then(|| Rates { in_per_s: per_second(entered), out_per_s: per_second(flow.finished) })
-    }
 }
 
 impl Series {
@@ -107,33 +72,6 @@ impl Series {
         self.intervals.iter().map(point).collect()
     }
 
-    /// Returns the flows of the last intervals that together cover `period_ms`, or of those since the last gap.
-    pub fn flows(&self, period_ms: u64) -> Flows {
-        let mut flows = Flows::default();
-        let Some(last) = self.intervals.back() else {
-            return flows;
-        };
-        // An interval has only the backlogs at its end, so the one before the period supplies those at its start.
-        let mut before = last;
-        for earlier in self.intervals.iter().rev().skip(1) {
-            if earlier.end != before.start || last.end.ms_since(before.end) >= period_ms {
-                break;
-            }
-            for (id, figures) in before.subscriptions() {
-                flows.counts.entry(id).or_default().finished += figures.acked + figures.dead;
-            }
-            before = earlier;
-        }
-        for (id, figures) in before.subscriptions() {
-            flows.counts.entry(id).or_default().backlog_before = figures.backlog;
-        }
-        for (id, figures) in last.subscriptions() {
-            flows.counts.entry(id).or_default().backlog_after = figures.backlog;
-        }
-        flows.period_ms = last.end.ms_since(before.end);
-        flows
-    }
-
     fn rows(&self) -> usize {
         self.intervals.iter().map(|it| it.rows.capacity()).sum()
     }
@@ -159,10 +97,6 @@ impl Series {
 }
 
 impl Interval {
-    fn subscriptions(&self) -> impl Iterator<Item = (SubscriptionId, &Figures)> {
-        self.rows.iter().filter_map(|((_, id), figures, _)| Some(((*id)?, figures)))
-    }
-
     fn extend(&mut self, later: Self) {
         self.end = later.end;
         self.rows.iter_mut().for_each(|row| row.1.clear_state());
@@ -183,7 +117,7 @@ impl Interval {
 
 #[cfg(test)]
 mod tests {
-    use millpond_protocol::TopicId;
+    use millpond_protocol::{SubscriptionId, TopicId};
 
     use super::*;
 
@@ -230,15 +164,6 @@ mod tests {
             assert_eq!(points.len(), steps);
             assert_eq!(points.iter().map(|point| point.1).sum::<u64>(), 30);
         }
-    }
-
-    #[test]
-    fn rates_cover_the_last_steps_and_need_one_before_them() {
-        assert_eq!(series(1, 5, 1_000).flows(20_000).rates(SubscriptionId(0)), None);
-        let flows = series(1, 22, 1_000).flows(20_000);
-        assert_eq!(flows.period_ms, 24_000);
-        assert_eq!(flows.rates(SubscriptionId(0)), Some(Rates { in_per_s: 1.0, out_per_s: 0.5 }));
-        assert_eq!(flows.rates(SubscriptionId(1)), Some(Rates { in_per_s: 0.0, out_per_s: 0.0 }));
     }
 
     #[test]

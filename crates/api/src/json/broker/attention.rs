@@ -40,10 +40,15 @@ pub struct DeletedSubscription<'a> {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Rates {
-    /// `out_per_s` plus the growth of the backlog, and at least 0.
+    /// New and returned messages, less those that a filter has excluded or a newer one has replaced.
     pub in_per_s: f64,
     /// Acks and dead letters.
     pub out_per_s: f64,
+    /// Messages that have expired or were evicted, and left no dead letter.
+    pub dropped_per_s: f64,
+    /// How long the ready and the leased messages will last, at the pace since the consumers were furthest behind. Null
+    /// if there are none, or unless the consumers have been gaining on them for 10 s.
+    pub empty_in_ms: Option<u64>,
 }
 
 /// A subscription and its recent activity.
@@ -159,7 +164,7 @@ pub struct Failing {
 /// `problems.late_after_ms`. `stalled` means that deliveries are held back by something other than its own limits, and the
 /// subscription names the reason. `no_handler` means that jobs wait for a worker that can run their task. A task's `outage`
 /// counts as `breaker_open`, its `failing_jobs` as `failing`, its `not_finishing` as `late`, and its other problems under
-/// their own names.
+/// their own names. `dropping` means that unfinished messages were dropped without a dead letter in the last minute.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -170,6 +175,7 @@ pub enum Problem {
     NoConsumers,
     NoHandler,
     Paused,
+    Dropping,
     Late,
     Stalled,
     DeadLetters,
@@ -186,6 +192,7 @@ impl Problem {
             Self::NoConsumers => "no_consumers",
             Self::NoHandler => "no_handler",
             Self::Paused => "paused",
+            Self::Dropping => "dropping",
             Self::Late => "late",
             Self::Stalled => "stalled",
             Self::DeadLetters => "dead_letters",

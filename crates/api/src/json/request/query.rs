@@ -125,7 +125,7 @@ request! {
         window: Window = inline();
         /// Whether to list only the subscriptions that have dead letters.
         with_dead: bool = Flag;
-        /// The order of `subscriptions`, by name unless it is given. Figures come greatest first.
+        /// The order of `subscriptions`, by name unless it is given. Figures come greatest first, and problems most urgent first.
         sort: Option<Sort> = word();
     }
 
@@ -155,12 +155,31 @@ request! {
 pub enum Sort {
     #[default]
     Name,
+    Status,
     Backlog,
+    In,
+    Out,
+    Dropped,
+    EmptyIn,
+    InFlight,
+    Scheduled,
     Dead,
     Oldest,
 }
 
-crate::json::named!(Sort: Name = "name", Backlog = "backlog", Dead = "dead", Oldest = "oldest");
+crate::json::named!(
+    Sort: Name = "name",
+    Status = "status",
+    Backlog = "backlog",
+    In = "in",
+    Out = "out",
+    Dropped = "dropped",
+    EmptyIn = "empty_in",
+    InFlight = "in_flight",
+    Scheduled = "scheduled",
+    Dead = "dead",
+    Oldest = "oldest"
+);
 crate::json::named!(StatsSpan);
 
 /// Which dead letters a list starts with.

@@ -107,6 +107,25 @@ def test_retrying_a_dead_follow_up_retries_its_dead_parts(broker: Broker, api: A
     await_state(api, sent, "delayed", succeeded=1, unfinished=2)
 
 
+def test_a_task_shows_why_its_follow_up_died_and_lists_count_the_parts(broker: Broker, api: Api, tab: Tab) -> None:
+    sent = start_group(api, [job("resize")] * 5)
+    settle(api, 5, "reject", reason="not a photo")
+    await_state(api, sent, "dead")
+    assert "5 of 5 parts died" in broker.run("task", "show", "publish").stdout
+    console = tab(broker).open("tasks/orders/billing/publish", token=broker.token)
+    expect(console.section("Last failure")).to_contain_text("5 of 5 parts died")
+    console.press("Retry failures")
+    expect(console.dialog).to_contain_text("This also retries 5 dead parts")
+
+    console.open(f"{SUBSCRIPTION}/dead").rows("By error").filter(has_text="parts died").get_by_role("button").click()
+    expect(console.dialog).to_contain_text("This also retries 5 dead parts")
+    console.confirm("Redrive 1 dead letter")
+    await_state(api, sent, "delayed", unfinished=5)
+    console.open(f"{SUBSCRIPTION}/messages").main.get_by_label(f"Select message {sent['offset']}").check()
+    console.press("Cancel selected")
+    expect(console.dialog).to_contain_text("This also cancels 5 unfinished parts")
+
+
 def test_cancelling_a_follow_up_cancels_its_unfinished_parts(broker: Broker, api: Api, tab: Tab) -> None:
     sent = start_group(api, [job("resize")] * 3, partial=True)
     settle(api, 1, "ack")
@@ -164,7 +183,7 @@ def test_a_job_shows_its_steps_and_saved_values_even_when_dead(broker: Broker, a
     ]
     assert api.settle(taken, "extend", save=values)["settled"]
     console = open_job(tab, broker, sent)
-    for state in ("In flight", "Dead"):
+    for state in ("Running", "Dead"):
         expect(console.main.locator(".title .badge")).to_have_text(state)
         steps = console.rows("Finished steps")
         expect(steps.locator(".main")).to_have_text(["ocr", MARKUP, "notify"])

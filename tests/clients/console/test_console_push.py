@@ -1,5 +1,6 @@
 """Sets up a push subscription in the console, and manages its secrets over HTTP."""
 
+import re
 import socket
 from collections.abc import Callable, Iterator
 
@@ -61,6 +62,30 @@ def test_a_pause_after_410_is_explained(
     wait_until(lambda: api.ok("GET", BILLING)["paused"])
     page = tab(broker).open(SUBSCRIPTION, broker.token).page
     expect(page.get_by_text("paused, because its endpoint responded with 410 Gone")).to_be_visible()
+
+
+def test_a_push_subscription_is_created_and_its_rejected_message_is_redriven(
+    start_broker: Callable[..., Broker], receiver: Receiver, tab: Callable[[Broker], Console]
+) -> None:
+    broker = start_broker(args=allowing(receiver.origin))
+    endpoint = receiver.endpoint()
+    endpoint.first = [respond(400, b"unknown customer")]
+    api = Api(broker)
+    api.ok("PUT", ORDERS)
+    console = tab(broker).open("topics/orders")
+    console.press("New subscription")
+    for label, text in {"Name": "billing", "Push to URL": endpoint.url, "Max attempts": "1"}.items():
+        console.fill(label, text)
+    console.confirm("Create")
+    api.publish("order")
+    expect(console.rows("Consumers")).to_contain_text(["The broker"])
+
+    groups = console.open(f"{SUBSCRIPTION}/dead").rows("By error")
+    expect(groups).to_contain_text([re.compile("unknown customer.*code 400")])
+    groups.get_by_role("button", name="Redrive").click()
+    console.confirm("Redrive 1 dead letter")
+    assert len(endpoint.wait_for(2)) == 2
+    expect(console.open(SUBSCRIPTION).section("Ledger")).to_contain_text("Acked1")
 
 
 def test_push_settings_and_secrets_need_admin_over_http(pushing: Broker, origin: str) -> None:

@@ -151,7 +151,8 @@ def test_running_jobs_workers_and_schedules_lead_to_each_other(broker: Broker, t
     )
     expect(console.open("schedules").rows("All schedules").last).to_contain_text(re.compile("nightly.*Dead.*no rows"))
     follow(console.main, "Dead")
-    expect(console.rows("Job of report, at offset 0 of tasks")).to_contain_text("no rows")
+    expect(console.main.get_by_role("heading", level=1)).to_have_text("Job of report")
+    expect(console.section("Timeline")).to_contain_text("no rows")
 
 
 def test_a_jobs_page_is_named_by_its_task_and_sits_under_it(broker: Broker, tab: Tab) -> None:
@@ -338,6 +339,41 @@ def test_each_token_gets_the_pages_that_it_may_see(start_broker: Callable[..., B
     expect(console.main).not_to_contain_text("charge")
     for path in ("tasks", "workers", "tasks/tasks/run/charge"):
         expect(console.open(path).main).to_contain_text("needs the right to read or consume")
+
+
+def test_a_token_for_one_queue_sees_and_changes_only_its_tasks(start_broker: Callable[..., Broker], tab: Tab) -> None:
+    broker = start_broker(tokens=True, args=["--manual-clock"])
+    shop = Shop(broker, ["charge"])
+    shop.run("charge", "reject", reason="declined")
+    shop.send("charge")
+    [job] = shop.take()
+    api = shop.api
+    other = {"topic": "payroll", "subscription": "run", "slots": 1, "tasks": [{"task": "salaries"}]}
+    api.ok("PUT", "/v1/topics/payroll")
+    api.ok("PUT", "/v1/topics/payroll/subscriptions/run")
+    worker = {"worker": "hr-1", "consumer": "hr-1", "uptime_ms": 0, "subscriptions": [other]}
+    assert api.ok("POST", "/v1/workers", worker)["subscriptions"][0]["registered"]
+    console = tab(broker).open(token=api.ok("PUT", "/v1/tokens/team", {"allow": ["admin:tasks"]})["token"])
+
+    for path, text in {
+        "tasks": "charge",
+        "workers": "web-1",
+        "running": job["id"],
+        "overview": "tasks/run",
+        "tasks/tasks/run/charge": "declined",
+        "topics/tasks/run/messages?task=charge&state=leased": "state running",
+        "topics/tasks/run/messages/1": "Running",
+        "topics/tasks/run/finished?task=charge": "declined",
+        "topics/tasks/run/dead/0": "declined",
+    }.items():
+        expect(console.open(path).main).to_contain_text(text)
+        expect(console.main).not_to_contain_text(re.compile("payroll|salaries|hr-1|Not allowed|In flight|leased"))
+    expect(console.open("tasks/payroll/run/salaries").main).to_contain_text("needs the right to read or consume")
+
+    console.open("tasks/tasks/run/charge").press("Remove finished jobs")
+    console.confirm("Remove 1 job")
+    wait_until(lambda: shop.api.ok("POST", "/v1/clock/advance", {"by": "1s"}) and shop.status("charge")["dead"] == 0)
+    expect(console.section("Last failure")).to_contain_text("Its job has been removed")
 
 
 def test_axe_finds_no_fault_on_the_pages_of_tasks(broker: Broker, tab: Tab) -> None:

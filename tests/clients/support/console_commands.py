@@ -12,7 +12,16 @@ PAGES = [
     *["overview", "tasks", "tasks/tasks/run/charge", "running", "workers", "find?q=charge", "topics", "topics/tasks"],
     *["topics/tasks/run", "topics/tasks/run/messages", "topics/tasks/run/finished", "topics/tasks/run/dead"],
     *["topics/tasks/run/dead/0?id={dead}", "topics/tasks/run/id/{group}", "topics/tasks/offset/0"],
-    *["topics/tasks/keyed/keys", "dead", "jobs", "schedules", "schedules/nightly", "cluster", "tokens"],
+    *[
+        "topics/tasks/job/0",
+        "topics/tasks/keyed/keys",
+        "dead",
+        "jobs",
+        "schedules",
+        "schedules/nightly",
+        "cluster",
+        "tokens",
+    ],
 ]
 
 

@@ -4,24 +4,23 @@ import { ApiError, get, isOutage, longestWaitMs } from "./lib/api.js";
 import { h, patch } from "./lib/dom.js";
 import { errorText } from "./lib/format.js";
 import { forgetValues, valueLoader } from "./lib/freshness.js";
-import { current, events, hrefWith, reload } from "./lib/location.js";
+import { current, events, reload } from "./lib/location.js";
 import { forgetToken, session, storedToken } from "./lib/session.js";
 import { findsTasks } from "./lib/tasks.js";
+import { remember, scrollToStart } from "./lib/visits.js";
 import { loginPage } from "./pages/login.js";
 import { route } from "./routes.js";
 import { applyTheme, frame } from "./ui/frame.js";
 import { showStaleness } from "./ui/staleness.js";
 import { button, link, notice, pageHeader } from "./ui/widgets.js";
 
-/** @import { Visit, View } from "./types.js" */
+/** @import { View } from "./types.js" */
 
 const POLL_MS = 2_000;
 /** The page says that the broker is not responding once a request has waited this long. */
 const STALL_MS = 3_000;
 
 const app = /** @type {HTMLElement} */ (document.getElementById("app"));
-/** @type {{list: string, values: Map<string, any>}} What the user has done in a list, such as ticking rows. */
-let remembered = { list: "", values: new Map() };
 /** @type {{hash: string, loadedAt: number, heldSince: number | null} | null} The last page that loaded. */
 let shown = null;
 /** @type {unknown} The error that keeps that page from loading again. */
@@ -74,17 +73,6 @@ function reportStaleness() {
   showStaleness({ outage, isStalled, isPaused: session.isPaused, loadedAt, heldSince });
 }
 
-/** Returns the address of the page without the parameters that only arrange its rows. */
-const listAddress = () => hrefWith({ from: null, order: null, by: null, groups: null });
-
-/** @type {Visit["remember"]} */
-function remember(name, create) {
-  const list = listAddress();
-  if (remembered.list !== list) remembered = { list, values: new Map() };
-  if (!remembered.values.has(name)) remembered.values.set(name, create());
-  return remembered.values.get(name);
-}
-
 /** @type {(path: string, view: View) => void} */
 function draw(path, { title, content, section }) {
   const before = app.querySelector("main");
@@ -93,7 +81,7 @@ function draw(path, { title, content, section }) {
   const main = app.querySelector("main");
   if (before && main !== before) {
     main?.focus({ preventScroll: true });
-    scrollTo(0, 0);
+    scrollToStart();
   }
 }
 
@@ -131,7 +119,6 @@ function closeDialogs() {
 
 function showAfresh({ isSamePage } = { isSamePage: false }) {
   forgetValues({ isSamePage });
-  if (remembered.list !== listAddress()) remembered.values.clear();
   app.setAttribute("aria-busy", "true");
   show();
 }
@@ -154,7 +141,6 @@ function onShortcut(event) {
 }
 
 applyTheme();
-events.addEventListener("acted", () => remembered.values.clear());
 events.addEventListener("reload", () => showAfresh());
 events.addEventListener("redraw", () => show());
 addEventListener("hashchange", closeDialogs);

@@ -8,7 +8,7 @@ import { findPage } from "./pages/find.js";
 import { finishedPage } from "./pages/finished.js";
 import { jobsPage } from "./pages/jobs.js";
 import { keysPage } from "./pages/keys.js";
-import { deadLetterPage, messageByIdPage, messagePage } from "./pages/message.js";
+import { deadLetterPage, jobPage, messageByIdPage, messagePage } from "./pages/message.js";
 import { messagesPage } from "./pages/messages.js";
 import { overviewPage } from "./pages/overview.js";
 import { schedulePage, schedulesPage } from "./pages/schedules.js";
@@ -44,6 +44,7 @@ const PAGES = {
   "topics/*/*/dead": deadLettersPage,
   "topics/*/*/dead/*": deadLetterPage,
   "topics/*/offset/*": storedMessagePage,
+  "topics/*/job/*": jobPage,
   dead: deadOverviewPage,
   jobs: jobsPage,
   schedules: schedulesPage,

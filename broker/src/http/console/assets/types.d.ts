@@ -60,7 +60,7 @@ export interface Visit {
     load: (signal: AbortSignal, showPart: (value: T) => void) => Promise<T>,
     subject?: string,
   ) => Promise<T>;
-  /** Keeps a value that the broker cannot outdate, such as the ticked rows. An action or another list ends it. */
+  /** Keeps a value that the broker cannot outdate, such as the ticked rows. An action on its page or another search ends it. */
   remember: <T>(name: string, create: () => T) => T;
 }
 

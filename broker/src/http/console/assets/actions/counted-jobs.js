@@ -10,12 +10,16 @@ import { boundOf, matchCounter } from "./matches.js";
 /** @import { NamedTask } from "./task.js" */
 /**
  * The counted jobs of one state. `run` changes no others, even if more have come to match since.
- * It returns the number that it has changed, or has left to a bulk action.
- * @typedef {{matched: number, skipped: number, run: (work: Work, rate?: string) => Promise<number>}} Part
+ * It returns the number that it has changed, or has left to a bulk action. `reached` counts the parts of follow-ups.
+ * @typedef {{matched: number, skipped: number, reached?: number,
+ *   run: (work: Work, rate?: string) => Promise<number>}} Part
  */
 
 /** @param {Part[]} parts */
 export const sum = (parts) => parts.reduce((total, { matched }) => total + matched, 0);
+
+/** @param {Part[]} parts */
+export const sumReached = (parts) => parts.reduce((total, { reached = 0 }) => total + reached, 0);
 
 /** @type {(request: {path: string, body: object}, work: Work) => Promise<Part>} */
 export async function countAction({ path, body }, work) {
@@ -23,7 +27,7 @@ export async function countAction({ path, body }, work) {
   const { matched, skipped } = matches;
   const run = (/** @type {Work} */ _, /** @type {string | undefined} */ rate) =>
     call("POST", path, { body: { ...body, ...boundOf(matches), rate: rate || undefined } }).then(() => matched);
-  return { matched, skipped, run };
+  return { matched, skipped, reached: matches.parts, run };
 }
 
 /**

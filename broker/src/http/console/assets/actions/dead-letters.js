@@ -5,7 +5,7 @@ import { command, quote } from "../lib/command.js";
 import { describe, flagsOf } from "../lib/conditions.js";
 import { download } from "../lib/content.js";
 import { duration, plural, size } from "../lib/format.js";
-import { retryEffect } from "../lib/groups.js";
+import { reachText, retryEffect } from "../lib/groups.js";
 import { openAction } from "../ui/dialog.js";
 import { RATE_FIELD, boundOf, matchCounter, scopeText } from "./matches.js";
 
@@ -16,7 +16,14 @@ import { RATE_FIELD, boundOf, matchCounter, scopeText } from "./matches.js";
 /** The maximum size of an export. The browser holds all of it until it is saved. */
 const EXPORT_BYTES_MAX = 512 << 20;
 
-export const DESTINATIONS = { subscription: "This subscription only", topic: "Every subscription of the topic" };
+/** @param {Target["sub"]} sub */
+export function destinationField({ isDeleted }) {
+  const options = {
+    ...(!isDeleted && { subscription: "This subscription only" }),
+    topic: "Every subscription of the topic",
+  };
+  return { name: "to", label: "Deliver to", options, value: Object.keys(options)[0] };
+}
 
 /** @type {(target: Target, after?: () => void) => void} */
 export function redrive(target, after) {
@@ -27,10 +34,7 @@ export function redrive(target, after) {
     title: "Redrive dead letters",
     intro: scopeText(target),
     confirm: "Redrive",
-    fields: [
-      !parts && { name: "to", label: "Deliver to", options: DESTINATIONS, isHalf: true },
-      offsets.length !== 1 && RATE_FIELD,
-    ],
+    fields: [!parts && { ...destinationField(sub), isHalf: true }, offsets.length !== 1 && RATE_FIELD],
     command: ({ to, rate }) => commandOf("redrive", target, { rate: rate || null, "to-topic": to === "topic" }),
     async preview({ to, rate }, work) {
       // Only the plain spelling gets an estimate.
@@ -44,7 +48,7 @@ export function redrive(target, after) {
           ? ` ${plural(skipped, "other")} will stay dead: handled, or the destination is full or deleted.`
           : "";
       const time = perSecond ? ` That takes about ${duration((limit / perSecond) * 1_000)}.` : "";
-      const group = parts && limit > 0 ? ` ${retryEffect(parts)}` : "";
+      const group = parts && limit > 0 ? ` ${retryEffect(parts)}` : reachText("retry", matches.parts);
       return {
         text: `${letters} will be delivered again, with attempts reset.${group}${time}${rest}`,
         confirm: `Redrive ${letters}`,
@@ -94,9 +98,8 @@ export function purge(target, after) {
           : ["jobs", { action: "purge", ...conditions, ...bound }];
       const { job, purged } = await call("POST", subscriptionPath(sub, "dead", route), { body });
       after?.();
-      return route === "jobs"
-        ? `Purging ${plural(bound.limit, "dead letter")} as bulk action ${job}.`
-        : `Purged ${plural(purged, "dead letter")}.`;
+      if (route === "jobs") return `Purging ${plural(bound.limit, "dead letter")} as bulk action ${job}.`;
+      return purged > 0 ? `Purged ${plural(purged, "dead letter")}.` : "Nothing was purged: it was gone meanwhile.";
     },
   });
 }

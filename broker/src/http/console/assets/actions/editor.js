@@ -1,4 +1,5 @@
 // The fields in which a message is written or edited. A part that is not touched keeps its exact bytes.
+// Its dialog must have `omitsUnedited`.
 
 import { headerList } from "../lib/content.js";
 
@@ -7,8 +8,7 @@ import { headerList } from "../lib/content.js";
 
 /** The maximum length of a body that can be edited. */
 const EDITABLE_LENGTH_MAX = 512 << 10;
-/** The line breaks of a text area are always line feeds. */
-const normalized = (/** @type {string} */ text) => text.replace(/\r\n?/g, "\n");
+const ALLOW_EMPTY = "Allow an empty body";
 const base64 = (/** @type {string} */ text) =>
   btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
@@ -25,11 +25,6 @@ export function editor(original) {
   });
   const keyField = original.key_base64 === undefined ? "key" : "key_base64";
   const key = original[keyField] ?? "";
-  const initial = {
-    payload: isLocked ? "" : normalized(payload),
-    key: key.replace(/[\r\n]/g, "").trim(),
-    headers: lines.join("\n"),
-  };
 
   /** @type {Field[]} */
   const fields = [
@@ -37,41 +32,51 @@ export function editor(original) {
       name: "payload",
       label: isBinary ? "Body, in base64" : "Body",
       rows: 7,
-      value: initial.payload,
+      value: isLocked ? "" : payload,
       isLocked,
       hint: isLocked ? "The body is too large to edit here, and is sent unchanged." : undefined,
     },
-    { name: "key", label: keyField === "key" ? "Key" : "Key, in base64", value: initial.key, placeholder: "none" },
-    { name: "headers", label: "Headers", rows: 2, value: initial.headers, placeholder: "NAME=VALUE, one on each line" },
+    { name: "key", label: keyField === "key" ? "Key" : "Key, in base64", value: key, placeholder: "none" },
+    {
+      name: "headers",
+      label: "Headers",
+      rows: 2,
+      value: lines.join("\n"),
+      placeholder: "NAME=VALUE, one on each line",
+    },
   ];
+  if (payload !== "" && !isLocked) fields.splice(1, 0, { name: "allow_empty", label: ALLOW_EMPTY, type: "checkbox" });
 
   /**
    * Returns the parts that were edited.
-   * @type {(values: Values) => Content}
+   * @type {(edits: Values) => Content}
    */
-  const changes = (values) => ({
-    ...(values.payload !== initial.payload && {
-      [isBinary ? "payload_base64" : "payload"]: payload.includes("\r\n")
-        ? values.payload.replaceAll("\n", "\r\n")
-        : values.payload,
-    }),
-    ...(values.key !== initial.key && { [keyField]: values.key }),
-    ...(values.headers !== initial.headers && {
-      header_list: values.headers
-        .split("\n")
-        .filter((line) => line.trim())
-        .map(readHeader),
-    }),
-  });
+  const changes = (edits) => {
+    if (edits.payload === "" && !edits.allow_empty) {
+      throw new Error(`the new body is empty, and the old one is not; tick “${ALLOW_EMPTY}” if you mean that`);
+    }
+    // The line breaks of a text area are always line feeds.
+    const body = payload.includes("\r\n") ? edits.payload?.replaceAll("\n", "\r\n") : edits.payload;
+    return {
+      ...("payload" in edits && { [isBinary ? "payload_base64" : "payload"]: body }),
+      ...("key" in edits && { [keyField]: edits.key }),
+      ...("headers" in edits && {
+        header_list: edits.headers
+          .split("\n")
+          .filter((line) => line.trim())
+          .map(readHeader),
+      }),
+    };
+  };
 
-  /** @type {(values: Values) => Content} */
-  const whole = (values) => ({
+  /** @type {(edits: Values) => Content} */
+  const whole = (edits) => ({
     [isBinary ? "payload_base64" : "payload"]: payload,
     [keyField]: key || undefined,
     header_list: headers.map(({ name, value, isBase64 }) =>
       isBase64 ? { name, value_base64: value } : { name, value },
     ),
-    ...changes(values),
+    ...changes(edits),
   });
 
   return { fields, changes, whole };

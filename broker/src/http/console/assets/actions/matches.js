@@ -8,15 +8,15 @@ import { count } from "../lib/format.js";
 /** @import { Field } from "../ui/form.js" */
 /** @import { Conditions, Int, Parts } from "../types.js" */
 /**
- * A request that has `counted` changes no other messages than those of this count.
- * @typedef {{matched: number, skipped: number, counted?: string, warnings?: string[]}} Matches
+ * A request that has `counted` changes no other messages than those of this count, and the `parts` of its follow-ups.
+ * @typedef {{matched: number, skipped: number, parts?: number, counted?: string, warnings?: string[]}} Matches
  */
 /**
  * The rows that an action applies to: those at `offsets`, or without any, all that meet the conditions. The
  * offsets of dead letters differ from those of their `messages`, which the lists show. One job has its `jobId`, and one
  * follow-up its `parts`. `hasDied` says that a finished message among them ended as a dead letter.
- * @typedef {{sub: {topic: string, name: string}, offsets: Int[], messages?: Int[], conditions: Conditions,
- *   parts?: Parts | null, jobId?: string | null, hasDied?: boolean}} Target
+ * @typedef {{sub: {topic: string, name: string, isDeleted?: boolean}, offsets: Int[], messages?: Int[],
+ *   conditions: Conditions, parts?: Parts | null, jobId?: string | null, hasDied?: boolean}} Target
  */
 
 /** @type {Field} */
@@ -45,6 +45,7 @@ export function matchCounter(path, body) {
       const fitting = Math.min(part.matched, room - total.matched);
       total.matched += fitting;
       total.skipped += part.skipped + part.matched - fitting;
+      total.parts = (total.parts ?? 0) + (part.parts ?? 0);
       total.counted = part.counted;
       total.warnings = part.warnings;
       from = part.next;

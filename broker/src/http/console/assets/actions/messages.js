@@ -5,7 +5,9 @@ import { call, subscriptionPath } from "../lib/api.js";
 import { command } from "../lib/command.js";
 import { flagsOf } from "../lib/conditions.js";
 import { plural } from "../lib/format.js";
-import { cancelEffect, retryEffect } from "../lib/groups.js";
+import { cancelEffect, reachText, retryEffect } from "../lib/groups.js";
+import { leasedWord } from "../lib/session.js";
+import { loadStory } from "../lib/story.js";
 import { openAction } from "../ui/dialog.js";
 import { RATE_FIELD, boundOf, matchCounter, scopeText } from "./matches.js";
 
@@ -59,7 +61,8 @@ export function editMessages(action, target, options) {
       /** @type {{results: {offset: Int, result: string}[]}} */
       const { results } = await call("POST", path, { query: { preview: true }, body, signal });
       const chosen = results.filter(({ result }) => result === "changed").map(({ offset }) => BigInt(offset));
-      return { matched: chosen.length, skipped: offsets.length - chosen.length, chosen };
+      const reached = parts ? 0 : await countParts(action, sub, chosen, signal);
+      return { matched: chosen.length, skipped: offsets.length - chosen.length, parts: reached, chosen };
     };
   };
   const [countWaiting, countWithRunning] = [counter(undefined), counter(true)];
@@ -95,12 +98,15 @@ export function editMessages(action, target, options) {
       const matches = await (running ? countWithRunning : countWaiting)(work);
       const { matched, skipped, warnings, chosen } = matches;
       bound = chosen ? { offsets: chosen } : boundOf(matches);
-      const waiting = running ? "already finished" : "in flight or finished";
+      const waiting = running ? "already finished" : `${leasedWord().toLowerCase()} or finished`;
       const why = action === "run_again" ? "unfinished, dead, no longer stored, or over the topic's limit" : waiting;
       const rest = skipped > 0 ? ` This leaves out ${plural(skipped, noun)}: ${why}.` : "";
       const warning = running ? " A running handler loses its lease, but the work that it has done is not undone." : "";
       const messages = plural(matched, noun);
-      const group = parts && matched > 0 && action in GROUP_EFFECTS ? ` ${GROUP_EFFECTS[action](parts)}` : "";
+      const group =
+        parts && matched > 0 && action in GROUP_EFFECTS
+          ? ` ${GROUP_EFFECTS[action](parts)}`
+          : reachText(action === "cancel" ? action : "retry", matches.parts);
       return {
         text: `${messages} ${effect}.${group}${warning}${rest}`,
         confirm: `${verb} ${messages}${action === "run_again" ? adverb : ""}`,
@@ -111,7 +117,26 @@ export function editMessages(action, target, options) {
     async run({ delay, rate, running }) {
       const more = { delay, rate: rate || undefined, ...bound };
       const result = await call("POST", path, { body: { ...selection, ...more, running: running ? true : undefined } });
-      return isJob ? `Started bulk action ${result.job}.` : `${done}: ${plural(result.changed, noun)}.`;
+      if (isJob) return `Started bulk action ${result.job}.`;
+      const late = result.results.length - result.changed;
+      const changed = result.changed > 0 ? `${done}: ${plural(result.changed, noun)}.` : "Nothing was changed.";
+      return late > 0
+        ? `${changed} It was too late for ${plural(late, noun)}, which had started or ended meanwhile.`
+        : changed;
     },
   });
+}
+
+/**
+ * Counts the parts that an edit of these messages reaches. The preview of a bulk action has that number itself.
+ * @type {(action: string, sub: Target["sub"], offsets: bigint[], signal: AbortSignal) => Promise<number>}
+ */
+async function countParts(action, sub, offsets, signal) {
+  if (action !== "cancel" && action !== "run_again") return 0;
+  let total = 0;
+  for (const offset of offsets) {
+    const { parts } = await loadStory(sub, `${offset}`, signal);
+    total += Number(parts?.[action === "cancel" ? "unfinished" : "dead"] ?? 0);
+  }
+  return total;
 }

@@ -4,12 +4,12 @@ import { call, pathOf } from "../lib/api.js";
 import { command, quote } from "../lib/command.js";
 import { exactDuration } from "../lib/format.js";
 import { go, href } from "../lib/location.js";
-import { openAction } from "../ui/dialog.js";
+import { openAction, openEdit } from "../ui/dialog.js";
 import { editor } from "./editor.js";
 
 /** @import { Field, Values } from "../ui/form.js" */
 /** @import { Content, Schedule } from "../types.js" */
-/** @typedef {Record<string, string | number | null>} Settings The fields of a request. */
+/** @typedef {Record<string, string | number | null | undefined>} Settings The fields of a request. */
 
 export const MISSED = { latest: "Fire once, for the newest", skip: "Skip those over a minute old" };
 export const OVERLAP = { allow: "Fire anyway", skip: "Skip the occurrence" };
@@ -21,15 +21,17 @@ export function createSchedule(topic = "") {
   openAction({
     title: "New schedule",
     confirm: "Create",
+    omitsUnedited: true,
     fields: [
       { name: "name", label: "Name", isRequired: true, isHalf: true },
       { name: "topic", label: "Topic", value: topic, isRequired: true, isHalf: true },
       ...settingFields(),
       ...fields.map(shorter),
     ],
-    command: (values) => commandFor("create", [values.name, values.topic], settings(values), () => changes(values)),
+    command: (values) =>
+      commandFor("create", [values.name, values.topic ?? topic], settings(values), () => changes(values)),
     async run(values) {
-      const body = { topic: values.topic, ...settings(values), ...changes(values) };
+      const body = { topic: values.topic ?? topic, ...settings(values), ...changes(values) };
       await call("PUT", pathOf("schedules", values.name), { body });
       go(href(["schedules", values.name]));
       return `Created ${values.name}.`;
@@ -40,18 +42,18 @@ export function createSchedule(topic = "") {
 /** @param {Schedule} schedule It must have its message. */
 export function editSchedule(schedule) {
   const { fields, changes } = editor(schedule.message ?? {});
-  const before = settings(Object.fromEntries(settingFields(schedule).map(({ name, value }) => [name, value ?? ""])));
-  /** Returns only what was edited, so that it never undoes another operator's edit. */
-  const edited = (/** @type {Values} */ values) =>
-    Object.fromEntries(Object.entries(settings(values)).filter(([name, value]) => value !== before[name]));
-  openAction({
+  const all = [...settingFields(schedule), ...fields.map(shorter)];
+  openEdit({
     title: `Edit ${schedule.name}`,
     intro: "Only a different timing moves the next occurrence.",
-    confirm: "Save",
-    fields: [...settingFields(schedule), ...fields.map(shorter)],
-    command: (values) => commandFor("update", [schedule.name], edited(values), () => changes(values)),
-    async run(values) {
-      await call("PATCH", pathOf("schedules", schedule.name), { body: { ...edited(values), ...changes(values) } });
+    fields: all,
+    command: (edits) => commandFor("update", [schedule.name], settings(edits), () => changes(edits)),
+    async preview(edits) {
+      const labels = all.filter(({ name, type }) => name in edits && !type).map(({ label }) => `“${label}”`);
+      return { text: `This changes ${labels.join(", ") || "nothing"}.`, isPointless: labels.length === 0 };
+    },
+    async run(edits) {
+      await call("PATCH", pathOf("schedules", schedule.name), { body: { ...settings(edits), ...changes(edits) } });
       return `Saved ${schedule.name}.`;
     },
   });
@@ -117,18 +119,17 @@ function settingFields(schedule) {
   ];
 }
 
-/** @type {(values: Values) => Settings} */
+/** @type {(edits: Values) => Settings} */
 function settings({ every: when, zone, missed, overlap, priority }) {
   // An interval may have spaces too, as in `1h 30m`, but it starts with a number and a unit.
-  const isInterval = /^([\d.]+ ?[a-z]|P)/i.test(when) || /^\d+$/.test(when);
+  const isInterval = /^([\d.]+ ?[a-z]|P|\d+$)/i.test(when ?? "");
+  const emptiedZone = isInterval ? undefined : "UTC";
   return {
-    cron: isInterval ? null : when,
-    // The zone of an earlier cron expression means nothing to an interval.
-    time_zone: isInterval ? null : zone || "UTC",
-    every: isInterval ? when : null,
+    [isInterval ? "every" : "cron"]: when,
+    time_zone: zone === "" ? emptiedZone : zone,
     missed,
     overlap,
-    priority: priority === "none" ? null : Number(priority),
+    priority: priority === "none" ? null : priority && Number(priority),
   };
 }
 
@@ -155,6 +156,7 @@ function commandFor(verb, operands, given, edited) {
     priority: priority === null ? "none" : priority,
     key,
     header: headers?.map(({ name, value }) => `${name}=${value}`),
+    "allow-empty": (payload ?? encoded) === "",
     "no-headers": verb === "update" && headers?.length === 0,
     "payload-file": encoded !== undefined && "-",
   });

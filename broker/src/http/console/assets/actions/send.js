@@ -8,7 +8,7 @@ import { stringify } from "../lib/json.js";
 import { go, subscriptionHref } from "../lib/location.js";
 import { taskOf } from "../lib/tasks.js";
 import { openAction } from "../ui/dialog.js";
-import { DESTINATIONS } from "./dead-letters.js";
+import { destinationField } from "./dead-letters.js";
 import { editor } from "./editor.js";
 
 /** @import { Values } from "../ui/form.js" */
@@ -23,6 +23,7 @@ export function sendMessage(topic) {
     title: `Send a message to ${topic}`,
     intro: "Every subscription of the topic receives it.",
     confirm: "Send",
+    omitsUnedited: true,
     fields: [
       ...fields,
       { name: "delay", label: "Delay", placeholder: "none", isHalf: true },
@@ -51,6 +52,7 @@ export function sendCopy(topic, original, sub) {
     title: `Send an edited copy of ${taskOf(original) ? "this job" : `message ${original.offset}`}`,
     intro: `The copy is a new message, which every subscription of ${topic} receives.`,
     confirm: "Send copy",
+    omitsUnedited: true,
     fields: [
       ...fields,
       sub !== undefined && { name: "cancels", label: `Then cancel the original in ${sub.name}`, type: "checkbox" },
@@ -65,26 +67,29 @@ export function sendCopy(topic, original, sub) {
       const body = { action: "cancel", offsets: [BigInt(original.offset)] };
       return call("POST", subscriptionPath(sub, "messages", "edit"), { body }).then(
         ({ changed }) =>
-          `${sent} ${changed ? "Cancelled the original." : "The original is in flight or finished, and was not cancelled."}`,
+          `${sent} ${changed ? "Cancelled the original." : "The original has started or finished, and was not cancelled."}`,
         (error) => `${sent} Cancelling the original failed. ${errorText(error)}`,
       );
     },
   });
 }
 
-/** @type {(sub: Names, letter: Stored) => void} */
-export function resendLetter(sub, letter) {
+/** @type {(sub: Names & {isDeleted?: boolean}, letter: Stored, listHref: string) => void} */
+export function resendLetter(sub, letter, listHref) {
   const { fields, changes } = editor(letter);
+  const destination = destinationField(sub);
+  const targetOf = (/** @type {Values} */ { to }) => to ?? destination.value;
   openAction({
     title: "Send an edited copy of this dead letter",
     intro: "The copy is a new message, and replaces the dead letter.",
     confirm: "Send copy",
-    fields: [...fields, { name: "to", label: "Deliver to", options: DESTINATIONS }],
-    command: (values) => unlessInvalid(() => resendCommand(sub, letter, changes(values), values)),
+    omitsUnedited: true,
+    fields: [...fields, destination],
+    command: (values) => unlessInvalid(() => resendCommand(sub, letter, changes(values), targetOf(values))),
     async run(values) {
-      const body = { ...changes(values), target: values.to };
+      const body = { ...changes(values), target: targetOf(values) };
       const { offset } = await call("POST", subscriptionPath(sub, "dead", letter.offset, "resend"), { body });
-      go(subscriptionHref(sub, ["messages", offset]));
+      go(sub.isDeleted ? listHref : subscriptionHref(sub, ["messages", offset]));
       return `Sent the copy, at offset ${offset}.`;
     },
   });
@@ -128,9 +133,9 @@ function sendCommand(topic, message, more = {}) {
 
 /**
  * Returns no command if a binary key or header was changed, because flags take only text.
- * @type {(sub: Names, letter: Stored, changes: Content, values: Values) => string}
+ * @type {(sub: Names, letter: Stored, changes: Content, to: string) => string}
  */
-function resendCommand(sub, letter, changes, { to }) {
+function resendCommand(sub, letter, changes, to) {
   const before = headerList(letter);
   const after = changes.header_list ? headerList(changes) : before;
   // A header that the command sets replaces all of that name.
@@ -141,6 +146,7 @@ function resendCommand(sub, letter, changes, { to }) {
   const resend = command("dead-letters resend", [sub.topic, sub.name, letter.offset], {
     payload: changes.payload,
     "payload-file": changes.payload_base64 !== undefined && "-",
+    "allow-empty": (changes.payload ?? changes.payload_base64) === "",
     key: changes.key,
     header: set.map(({ name, value }) => `${name}=${value}`),
     "remove-header": before.map(({ name }) => name).filter((name) => !after.some((one) => one.name === name)),

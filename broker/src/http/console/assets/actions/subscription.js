@@ -1,11 +1,12 @@
 // Creates, edits, pauses, resumes, replays, seeks and deletes subscriptions.
 
 import { call, get, subscriptionPath } from "../lib/api.js";
-import { command } from "../lib/command.js";
+import { command, unlessInvalid } from "../lib/command.js";
 import { errorText, plural, sentence } from "../lib/format.js";
 import { go, href, subscriptionHref } from "../lib/location.js";
 import { SUBSCRIPTION } from "../lib/settings-table.js";
 import { changeOf, fieldOf, flagsOf } from "../lib/settings.js";
+import { positionOf, zoneName } from "../lib/times.js";
 import { openAction } from "../ui/dialog.js";
 import { toast } from "../ui/toast.js";
 import { countedRequest, impact } from "./impact.js";
@@ -19,13 +20,16 @@ const UNORDERED = ["fair", "max_in_flight_per_key", "priorities", "max_retrying"
 /** Besides the fixed ones, the settings that matter from the first message on. */
 const AT_CREATION = ["max_attempts", "push", "fair", "max_in_flight_per_key", "priorities", "filter"];
 
+const timeHint = () => `a time such as 10m ago or 14:05, in ${zoneName()}.`;
+
 /** @param {string} topic */
 export function createSubscription(topic) {
   const settings = SUBSCRIPTION.filter(({ name, isFixed }) => isFixed || AT_CREATION.includes(name));
-  const change = (/** @type {Values} */ entered) => ({ from: entered.from, ...changeOf(settings, {}, entered) });
+  const change = (/** @type {Values} */ edits) => ({ from: edits.from ?? "earliest", ...changeOf(settings, edits) });
   openAction({
     title: `New subscription of ${topic}`,
     confirm: "Create",
+    omitsUnedited: true,
     fields: [
       { name: "name", label: "Name", isRequired: true, hint: "Letters, digits, - and _." },
       { name: "from", label: "Start at", options: { earliest: "The earliest message", latest: "The next message" } },
@@ -87,39 +91,41 @@ export function resume(sub) {
 /** @param {Row} sub */
 export function replay(sub) {
   const path = subscriptionPath(sub, "replay");
-  const hint = "earliest, an offset, or a time such as 10m ago or 2026-01-31T09:30:00Z.";
+  const hint = `earliest, an offset, or ${timeHint()}`;
   openAction({
     title: `Replay ${sub.topic}/${sub.name}`,
     intro: "Acknowledged messages that the topic retains are delivered again. No message is skipped.",
     confirm: "Replay",
     fields: [{ name: "from", label: "From", isRequired: true, hint }],
-    command: ({ from }) => command("subscription replay", [sub.topic, sub.name, from]),
+    command: ({ from }) => unlessInvalid(() => command("subscription replay", [sub.topic, sub.name, positionOf(from)])),
     async preview({ from }, { signal }) {
-      const counts = await call("POST", path, { query: { preview: true }, body: { from }, signal });
+      const counts = await call("POST", path, { query: { preview: true }, body: { from: positionOf(from) }, signal });
       const { text, isHarmful } = impact(counts);
       return { text: `Starts at offset ${counts.from}. ${text}`, isHarmful };
     },
     run: ({ from }) =>
-      call("POST", path, { body: { from } }).then((done) => `Replayed ${plural(done.replayed, "message")}.`),
+      call("POST", path, { body: { from: positionOf(from) } }).then(
+        (done) => `Replayed ${plural(done.replayed, "message")}.`,
+      ),
   });
 }
 
 /** @param {Row} sub */
 export function seek(sub) {
   const request = countedRequest("POST", subscriptionPath(sub, "seek"));
-  const hint = "earliest, latest, an offset, or a time such as 10m ago or 2026-01-31T09:30:00Z.";
+  const hint = `earliest, latest, an offset, or ${timeHint()}`;
   openAction({
     title: `Seek ${sub.topic}/${sub.name}`,
     intro: "Earlier messages are skipped, and later acknowledged ones are delivered again.",
     confirm: "Seek",
     fields: [{ name: "to", label: "Position", isRequired: true, hint }],
-    command: ({ to }) => command("subscription seek", [sub.topic, sub.name, to]),
+    command: ({ to }) => unlessInvalid(() => command("subscription seek", [sub.topic, sub.name, positionOf(to)])),
     async preview({ to }, { signal }) {
-      const { counts, text, isHarmful, warnings } = await request.preview({ body: { to }, signal });
+      const { counts, text, isHarmful, warnings } = await request.preview({ body: { to: positionOf(to) }, signal });
       const from = counts.from === counts.to ? "to offset" : `from offset ${counts.from} to`;
       return { text: `Moves ${from} ${counts.to}. ${text}`, isHarmful, warnings };
     },
-    run: ({ to }) => request.run({ body: { to } }).then((done) => `Moved to offset ${done.to}.`),
+    run: ({ to }) => request.run({ body: { to: positionOf(to) } }).then((done) => `Moved to offset ${done.to}.`),
   });
 }
 

@@ -2,11 +2,12 @@
 
 import { command, unlessInvalid } from "../lib/command.js";
 import { count, plural } from "../lib/format.js";
+import { reachText } from "../lib/groups.js";
 import { OUTCOMES_OF, bulkAction, eraseDead, removeFinished, runAgain } from "../lib/task-jobs.js";
 import { queueName, taskFilter } from "../lib/tasks.js";
 import { periodOf, periodPhrases, zoneName } from "../lib/times.js";
 import { openAction } from "../ui/dialog.js";
-import { countAction, countDeadLetters, countHistory, runAll, sum } from "./counted-jobs.js";
+import { countAction, countDeadLetters, countHistory, runAll, sum, sumReached } from "./counted-jobs.js";
 import { RATE_FIELD } from "./matches.js";
 
 /** @import { Flags } from "../lib/command.js" */
@@ -38,7 +39,7 @@ export function retryFailures(task, typed = {}) {
       "Jobs that have ended run again under the same IDs, with attempts reset. So do the dead parts of a follow-up.",
     confirm: "Retry",
     fields: [
-      { name: "state", label: "Jobs that are", options: RETRIABLE, value: typed.state, isHalf: true },
+      { ...stateField(RETRIABLE, "retried", typed), isHalf: true },
       RATE_FIELD,
       ...periodFields("Ended", typed),
       {
@@ -75,7 +76,7 @@ export function retryFailures(task, typed = {}) {
         ...retrying.map(({ matched }) => plural(matched, "waiting job")),
       ];
       const sentences = [
-        `${kinds.join(" and ")}${during(period)} will be retried.`,
+        `${kinds.join(" and ")}${during(period)} will be retried.${reachText("retry", sumReached(parts))}`,
         skipped > 0 && `${plural(skipped, "other")} will stay dead: handled, or the topic is full.`,
         total > 0 && task.paused && "They wait until the task is resumed.",
         total > 0 && task.outage && "They wait until its outage ends.",
@@ -98,14 +99,11 @@ export function cancelJobs(task, typed = {}) {
   openAction({
     title: `Cancel jobs of ${task.task}`,
     intro:
-      "They do not run, and leave no dead letter. Workers go on meanwhile, so pause the task if no job may start. " +
+      "Only unfinished jobs can be cancelled. They do not run, and leave no dead letter. Workers go on meanwhile, so pause the task if no job may start. " +
       "Cancelling a follow-up also cancels its unfinished parts.",
     confirm: "Cancel jobs",
     isDestructive: true,
-    fields: [
-      { name: "state", label: "Jobs that are", options: UNFINISHED, value: typed.state },
-      ...periodFields("Sent", typed),
-    ],
+    fields: [stateField(UNFINISHED, "cancelled", typed), ...periodFields("Sent", typed)],
     command: (entered) => commandOf("cancel", task, entered, { state: entered.state !== WAITING && entered.state }),
     async preview(entered, work) {
       const [states, period] = [entered.state.split(","), periodOf(entered)];
@@ -121,7 +119,7 @@ export function cancelJobs(task, typed = {}) {
       const each = parts.flatMap(({ matched }, at) => (matched > 0 ? `${count(matched)} ${states[at]}` : []));
       const caution = states.includes("running") ? " The work that a running job has done is not undone." : "";
       return {
-        text: `${jobs}${during(period)} will be cancelled${each.length > 0 ? `: ${each.join(", ")}` : ""}.${caution}`,
+        text: `${jobs}${during(period)} will be cancelled${each.length > 0 ? `: ${each.join(", ")}` : ""}.${reachText("cancel", sumReached(parts))}${caution}`,
         confirm: `Cancel ${jobs}`,
         isPointless: sum(parts) === 0,
       };
@@ -139,10 +137,7 @@ export function removeJobs(task, typed = {}) {
     intro: "They leave the lists with their arguments, results and errors, and can no longer be retried.",
     confirm: "Remove",
     isDestructive: true,
-    fields: [
-      { name: "state", label: "Jobs that are", options: FINISHED, value: typed.state },
-      ...periodFields("Ended", typed),
-    ],
+    fields: [stateField(FINISHED, "removed", typed), ...periodFields("Ended", typed)],
     command: (entered) => commandOf("remove-jobs", task, entered, { state: entered.state }),
     async preview(entered, work) {
       const [{ state }, period] = [entered, periodOf(entered)];
@@ -162,6 +157,17 @@ export function removeJobs(task, typed = {}) {
     },
     run: async (_, work) => `Removing ${plural(await runAll(parts, work), "job")} of ${task.task}.`,
   });
+}
+
+/**
+ * Starts with the state that the user has chosen. If the action does not apply to that, it says so and starts with none.
+ * @type {(options: Record<string, string>, done: string, typed: Values) => Field}
+ */
+function stateField(options, done, { state }) {
+  const field = { name: "state", label: "Jobs that are", options, value: state };
+  if (state === undefined || state in options) return field;
+  const hint = `Jobs that are ${state} cannot be ${done}.`;
+  return { ...field, options: { "": "Choose a state", ...options }, value: "", hint, isRequired: true };
 }
 
 /** @type {(event: string, typed: Values) => Field[]} */

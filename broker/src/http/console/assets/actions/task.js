@@ -6,8 +6,8 @@ import { parseCount, plural } from "../lib/format.js";
 import { TASK } from "../lib/settings-table.js";
 import { flagsOf, taskSettingText } from "../lib/settings.js";
 import { queuePath } from "../lib/task-jobs.js";
-import { FAILING_FOR, queueName, taskFilter } from "../lib/tasks.js";
-import { openAction } from "../ui/dialog.js";
+import { FAILING_FOR, loadTask, queueName, taskFilter } from "../lib/tasks.js";
+import { openAction, openEdit } from "../ui/dialog.js";
 import { matchCounter } from "./matches.js";
 
 /** @import { Flags } from "../lib/command.js" */
@@ -47,44 +47,56 @@ export function resumeTask(task) {
 
 /** @param {NamedTask} task */
 export function limitTask(task) {
-  const before = Object.fromEntries(TASK.map((one) => [one.name, taskSettingText(one, task)]));
-  // A burst of one second's worth goes on following the rate. Any other stays, and so does the cautious one of 1.
-  const followsRate = Number(task.burst) > 1 && Math.abs(Number(task.burst) - Number(task.rate_per_day) / 86_400) < 1;
-  if (followsRate) before.burst = "";
-  /** Returns only what was edited, so that the other settings go on following the code. */
-  const changes = (/** @type {Values} */ entered) => {
-    const edited = TASK.filter(({ name }) => entered[name] !== before[name]).map((one) => one.overriddenAs);
-    const given = TASK.filter((one) => edited.includes(one.overriddenAs) && (entered[one.name] || one.takesNone));
-    // Without a rate, the burst that the field began with has no meaning.
-    const isOrphan = (/** @type {string} */ name) =>
-      name === "burst" && !entered.rate && entered.burst === before.burst;
-    return given.filter(({ name }) => !isOrphan(name)).map((one) => ({ ...one, text: entered[one.name] || "none" }));
+  // The broker takes a rate only together with its burst, so the one that was not edited is read again.
+  let stored = limitTexts(task);
+  const refresh = async (/** @type {AbortSignal} */ signal) => {
+    stored = limitTexts((await loadTask(task, signal)) ?? task);
   };
-  openAction({
+  const changes = (/** @type {Values} */ edits) => {
+    // Without a rate, the stored burst has no meaning.
+    /** @type {Values} */
+    const texts = { ...stored, ...(edits.rate === "" && { burst: "" }), ...edits };
+    const edited = TASK.filter(({ name }) => name in edits).map((one) => one.overriddenAs);
+    const given = TASK.filter((one) => edited.includes(one.overriddenAs) && (texts[one.name] || one.takesNone));
+    return given.map((one) => ({ ...one, text: texts[one.name] || "none" }));
+  };
+  openEdit({
     title: `Limit ${task.task}`,
     intro: "A limit holds across all workers. It replaces the one in the code until you reset it.",
-    confirm: "Save",
     fields: TASK.map(({ name, label, help, takesNone }) => ({
       name,
       label,
-      value: before[name],
+      value: stored[name],
       placeholder: takesNone ? "no limit" : name === "burst" ? "one second's worth of the rate" : "",
       hint: help,
     })),
-    command(entered) {
-      const flags = changes(entered).map(({ name, text }) => [name, text]);
+    command(edits) {
+      const flags = changes(edits).map(({ name, text }) => [name, text]);
       return flags.length > 0 ? taskCommand("limit", task, flagsOf(Object.fromEntries(flags))) : "";
     },
-    async run(entered) {
-      const fields = changes(entered).map(({ name, kind, label, text }) => [
+    async preview(edits, { signal }) {
+      await refresh(signal);
+      const sentences = changes(edits).map(({ label, text }) => `${label}: ${text}.`);
+      return { text: sentences.join(" ") || "An empty field changes nothing.", isPointless: sentences.length === 0 };
+    },
+    async run(edits, { signal }) {
+      await refresh(signal);
+      const fields = changes(edits).map(({ name, kind, label, text }) => [
         name,
         kind === "number" && text !== "none" ? parseCount(text, `the ${label.toLowerCase()}`) : text,
       ]);
-      if (fields.length === 0) return "Nothing was changed.";
       await control(task, Object.fromEntries(fields));
       return `Saved the limits of ${task.task}.`;
     },
   });
+}
+
+/** @type {(task: Task) => Values} */
+function limitTexts(task) {
+  const texts = Object.fromEntries(TASK.map((one) => [one.name, taskSettingText(one, task)]));
+  // A burst of one second's worth goes on following the rate. Any other stays, and so does the cautious one of 1.
+  const followsRate = Number(task.burst) > 1 && Math.abs(Number(task.burst) - Number(task.rate_per_day) / 86_400) < 1;
+  return followsRate ? { ...texts, burst: "" } : texts;
 }
 
 /** @param {NamedTask} task */

@@ -5,6 +5,7 @@ import { command } from "../lib/command.js";
 import { plural } from "../lib/format.js";
 import { go, href } from "../lib/location.js";
 import { TOPIC } from "../lib/settings-table.js";
+import { changeOf, fieldOf, flagsOf } from "../lib/settings.js";
 import { openAction } from "../ui/dialog.js";
 import { countedRequest } from "./impact.js";
 import { editSettings } from "./settings.js";
@@ -12,13 +13,20 @@ import { editSettings } from "./settings.js";
 /** @import { Topic } from "../types.js" */
 
 export function createTopic() {
+  const history = TOPIC.filter(({ name }) => name === "history");
+  const hint = "Such as 1d. Without a history, a finished message cannot be found, explained or run again.";
   openAction({
     title: "New topic",
     confirm: "Create",
-    fields: [{ name: "name", label: "Name", isRequired: true, hint: "Letters, digits, -, _ and dots." }],
-    command: ({ name }) => command("topic create", [name]),
-    async run({ name }) {
-      const { created } = await call("PUT", pathOf("topics", name));
+    omitsUnedited: true,
+    fields: [
+      { name: "name", label: "Name", isRequired: true, hint: "Letters, digits, -, _ and dots." },
+      ...history.map((one) => ({ ...fieldOf(one, {}), hint, isHalf: false })),
+    ],
+    command: (edits) => command("topic create", [edits.name], flagsOf(changeOf(history, edits))),
+    async run(edits) {
+      const { name } = edits;
+      const { created } = await call("PUT", pathOf("topics", name), { body: changeOf(history, edits) });
       go(href(["topics", name]));
       return created ? `Created ${name}.` : `${name} exists already.`;
     },

@@ -1,6 +1,7 @@
 // The conditions that select messages and dead letters: in the URL, in words, and as command-line flags.
 
 import { parseCount } from "./format.js";
+import { leasedWord } from "./session.js";
 import { taskFilter } from "./tasks.js";
 import { periodOf, periodPhrases } from "./times.js";
 
@@ -45,7 +46,7 @@ export function describe({
   until,
 }) {
   return [
-    state && `state ${state}`,
+    state && `state ${state === "leased" ? leasedWord().toLowerCase() : state}`,
     reason && `reason ${reason}`,
     code !== undefined && (Number(code) === 0 ? "no code" : `code ${code}`),
     error !== undefined && (error === "" ? "no error text" : `error “${error}”`),

@@ -32,3 +32,12 @@ export function retryEffect({ dead, removed, unfinished, partial }) {
   ];
   return sentences.filter(Boolean).join(" ");
 }
+
+/**
+ * Says what an action on many jobs does to the parts of the follow-ups among them, if anything.
+ * @type {(action: "retry" | "cancel", parts?: number) => string}
+ */
+export function reachText(action, parts = 0) {
+  const [verb, state] = action === "cancel" ? ["cancels", "unfinished"] : ["retries", "dead"];
+  return parts > 0 ? ` This also ${verb} ${plural(parts, `${state} part`)} of the follow-ups among them.` : "";
+}

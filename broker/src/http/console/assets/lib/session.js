@@ -12,6 +12,9 @@ export const session = {
   hasTasks: false,
 };
 
+/** Names the state of a leased message. Someone who has tasks knows it by their word, on every page. */
+export const leasedWord = () => (session.hasTasks ? "Running" : "In flight");
+
 export function storedToken() {
   return sessionStorage.getItem(TOKEN) ?? localStorage.getItem(TOKEN) ?? "";
 }

@@ -32,19 +32,18 @@ export function fieldOf(setting, stored) {
 }
 
 /**
- * Returns the settings whose fields have been edited. An emptied field returns to its default.
+ * Turns the fields that have been edited into a request. An emptied field returns to its default.
  * @param {Setting[]} settings
- * @param {Stored} stored
- * @param {Values} entered
+ * @param {Values} edits
  * @param {string} [path] `TOPIC.NAME`, for the default dead-letter topic.
  * @returns {Change}
  */
-export function changeOf(settings, stored, entered, path = "") {
-  const edited = settings.filter((one) => entered[one.name] !== textOf(one, stored));
-  const setsBackoff = edited.some(({ name, field }) => field === "backoff" && entered[name] !== "");
+export function changeOf(settings, edits, path = "") {
+  const edited = settings.filter(({ name }) => name in edits);
+  const setsBackoff = edited.some(({ name, field }) => field === "backoff" && edits[name] !== "");
   /** @type {(setting: Setting) => [string, string | string[]][]} */
   const entries = ({ name, field, kind, takesNone, byDefault }) => {
-    const text = entered[name];
+    const text = edits[name];
     if (kind === "filter") return [[name, lines(text)]];
     if (kind === "text" || text !== "") return [[name, text]];
     if (field === "backoff" && setsBackoff) return [];
@@ -73,15 +72,12 @@ function textOf(setting, stored) {
   const value = field === "backoff" && whole ? partsOf(whole)[name] : whole;
   if (value === null || value === undefined) return kind === "flag" || kind === "choice" ? byDefault : "";
   switch (kind) {
-    // A box of one line removes line breaks, and those of a text area are line feeds. Neither must count as a change.
     case "text":
-      return value.replace(/[\r\n]+/g, " ").trim();
+      // A box of one line would drop the line breaks.
+      return value.replace(/[\r\n]+/g, " ");
     case "filter":
       // Without quotes, `none` would remove the filter.
-      return value
-        .join("\n")
-        .replace(/\r\n?/g, "\n")
-        .replace(/^none$/gim, '@"$&"');
+      return value.join("\n").replace(/^none$/gim, '@"$&"');
     case "duration":
       return [value].flat().map(exactDuration).join(",");
     case "size":

@@ -36,6 +36,17 @@ export function parsePast(text, latest = now()) {
 }
 
 /**
+ * Returns the target of a seek or a replay as the broker takes it. A time that needs the browser's date or zone gets
+ * them, and anything else is left to the broker.
+ * @param {string} text
+ */
+export function positionOf(text) {
+  const { day, clock, zone } = TIME.exec(text.toLowerCase())?.groups ?? {};
+  const isComplete = zone && /^\d/.test(day ?? "");
+  return (day || clock) && !isComplete ? parsePast(text) : text;
+}
+
+/**
  * Reads the ends of a period, either of which may be empty. If the start names a day or a time, an end without a date is
  * the next such time, up to the end of today.
  * @param {Record<string, string | undefined>} entered

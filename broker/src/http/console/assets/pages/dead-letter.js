@@ -10,6 +10,7 @@ import { go, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
 import { loadStory } from "../lib/story.js";
 import { taskOf } from "../lib/tasks.js";
+import { backTo } from "../lib/visits.js";
 import { jobHeading } from "../ui/job-name.js";
 import { bodyCard, detailsCard, headersCard } from "../ui/message-content.js";
 import { partOfFact, partsCard } from "../ui/parts.js";
@@ -29,8 +30,9 @@ export const loadLetter = (visit, sub, offset) =>
   visit.latest(`letter ${offset}`, (signal) => optional(get(subscriptionPath(sub, "dead", offset), {}, signal), [404]));
 
 /** @type {(visit: Visit, sub: {topic: string, name: string}, letter: DeadLetter) => Promise<View>} */
-export async function deadLetterView(visit, sub, letter) {
-  const { topic, name } = sub;
+export async function deadLetterView(visit, { topic, name }, letter) {
+  const isDeleted = !(await optional(get(subscriptionPath({ topic, name }), {}, visit.signal), [404]));
+  const sub = { topic, name, isDeleted };
   // A stream explains no message.
   const found = await optional(loadStory(sub, letter.source_offset, visit.signal), [400, 403, 404, 409]);
   // The dead letter may have outlived its subscription, and another one may have taken the name.
@@ -44,9 +46,9 @@ export async function deadLetterView(visit, sub, letter) {
     parts: story?.parts,
     jobId: job && letter.id,
   };
-  const listHref = job?.listHref ?? subscriptionHref(sub, ["dead"]);
+  const listHref = backTo(job?.listHref ?? subscriptionHref(sub, ["dead"]));
   const buttons = offers("admin", topic) && [
-    button("Send an edited copy", () => resendLetter(sub, letter)),
+    button("Send an edited copy", () => resendLetter(sub, letter, listHref)),
     Number(story?.parts?.unfinished) > 0 &&
       button("Cancel parts", () => editParts("cancel", { sub, offset: letter.source_offset, id: letter.id }), "danger"),
     button("Purge", () => purge(target, () => go(listHref)), "danger"),
@@ -68,6 +70,7 @@ export async function deadLetterView(visit, sub, letter) {
     stacks: story?.stacks ?? [],
     parts: story?.parts,
     failures: letter.attempts,
+    redrives: letter.redrives,
     history: letter.history,
     outage_failures: letter.outage_failures,
     last: { tone: "bad", title: ["Became a dead letter ", badge(letter.reason, "bad")], at: letter.dead_at },
@@ -86,7 +89,11 @@ export async function deadLetterView(visit, sub, letter) {
     sub,
   );
   /** @type {[string, string][]} */
-  const trail = [...topicTrail(topic), [name, subscriptionHref(sub)], ["Dead letters", listHref]];
+  const trail = [
+    ...topicTrail(topic),
+    [name, isDeleted ? listHref : subscriptionHref(sub)],
+    ["Dead letters", listHref],
+  ];
   const content = [
     pageHeader({
       trail,

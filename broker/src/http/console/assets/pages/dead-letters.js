@@ -14,7 +14,7 @@ import { jobsCard } from "../ui/job-table.js";
 import { checkColumn, filterBar, listBody, listButton, loadListing, periodBar, selectionBar } from "../ui/selection.js";
 import { loadActivity, loadJobs, subscriptionHeader, topicTrail } from "../ui/subscription-header.js";
 import { table } from "../ui/table.js";
-import { badge, card, choices, figure, link, notice, pageHeader, time } from "../ui/widgets.js";
+import { badge, card, choices, empty, figure, link, notice, pageHeader, time } from "../ui/widgets.js";
 
 /** @import { DeadLetter, View, Visit } from "../types.js" */
 
@@ -28,12 +28,22 @@ export async function deadLettersPage(visit, topic, name) {
     optional(loadActivity(visit, topic, name), [404]),
     loadJobs(visit, topic, name, visit.query.task),
     // The list shows why the conditions are refused.
-    optional(deadGroups(visit, sub, conditions), [400]),
-    loadListing(visit, async (page, signal) => {
-      const { items, next } = await getPage(subscriptionPath(sub, "dead"), { ...conditions, order, ...page }, signal);
-      return { rows: /** @type {DeadLetter[]} */ (items), next: next && String(next.from) };
-    }),
+    optional(deadGroups(visit, sub, conditions), [400, 404]),
+    optional(
+      loadListing(visit, async (page, signal) => {
+        const { items, next } = await getPage(subscriptionPath(sub, "dead"), { ...conditions, order, ...page }, signal);
+        return { rows: /** @type {DeadLetter[]} */ (items), next: next && String(next.from) };
+      }),
+      [404],
+    ),
   ]);
+  const title = `Dead letters of ${topic}/${name}`;
+  // This is where a deleted subscription's page ends up once its last letter has been dealt with.
+  if (!listing) {
+    const why = h("p", {}, "The subscription does not exist, and none of its dead letters is left.");
+    const header = pageHeader({ trail: [["Dead letters", "#/dead"]], title: `${topic}/${name}` });
+    return { title, content: [header, card("Dead letters", { isFlush: true }, empty("No dead letters", why))] };
+  }
   const isAdmin = offers("admin", topic);
   const hrefOf = (/** @type {DeadLetter} */ { offset, id }) => subscriptionHref(sub, ["dead", offset], { id });
   const list = table(listing.rows, (letter) => letter.offset, [
@@ -56,7 +66,7 @@ export async function deadLettersPage(visit, topic, name) {
     { label: "Died", kind: "number", cell: (letter) => time(letter.dead_at) },
   ]);
   const messages = Array.from(listing.chosen.values(), (letter) => letter.source_offset);
-  const target = { sub, conditions, offsets: [...listing.chosen.keys()], messages };
+  const target = { sub: { ...sub, isDeleted: !activity }, conditions, offsets: [...listing.chosen.keys()], messages };
   const isFiltered = describe(conditions).length > 0;
   const which = listing.chosen.size > 0 ? "selected" : isFiltered ? "all matches" : "all";
   const buttons = (listing.chosen.size > 0 || listing.rows.length > 0 || listing.next !== null) && [
@@ -71,7 +81,7 @@ export async function deadLettersPage(visit, topic, name) {
   const content = [
     activity ? subscriptionHeader(activity, "dead") : deletedHeader(topic, name),
     jobsCard(jobs.filter((job) => /redrive|purge/.test(job.action))),
-    tally && tally.groups.size > 0 && groupsCard(activity ?? sub, tally),
+    tally && tally.groups.size > 0 && groupsCard(activity ?? target.sub, tally),
     card(
       "Dead letters",
       { tools: orders, isFlush: true },
@@ -86,7 +96,7 @@ export async function deadLettersPage(visit, topic, name) {
       ),
     ),
   ];
-  return { title: `Dead letters of ${topic}/${name}`, content };
+  return { title, content };
 }
 
 /** @type {(topic: string, name: string) => HTMLElement[]} */

@@ -4,6 +4,7 @@ import { get } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { plural, setClock } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
+import { deadTotal } from "../ui/problems.js";
 import { subscriptionKey, subscriptionLink } from "../ui/subscription-table.js";
 import { PAGE_ROWS, pager, searchBox, skipped, table } from "../ui/table.js";
 import { badge, card, empty, figure, pageHeader, time } from "../ui/widgets.js";
@@ -24,8 +25,7 @@ export async function deadOverviewPage({ query, signal }) {
     { label: "Dead letters", kind: "number", cell: (sub) => figure(sub.dead, "bad") },
     { label: "Latest", kind: "number", cell: (sub) => time(sub.last_dead_at) },
   ]);
-  // A leader of the previous release does not report these.
-  const orphans = overview.deleted_with_dead ?? [];
+  const orphans = overview.deleted_with_dead;
   const text = (query.search ?? "").toLowerCase();
   const matching = orphans.filter((sub) => subscriptionKey(sub).toLowerCase().includes(text));
   const orphanList = table(matching, subscriptionKey, [
@@ -36,7 +36,6 @@ export async function deadOverviewPage({ query, signal }) {
     },
     { label: "Dead letters", kind: "number", cell: (sub) => figure(sub.dead, "bad") },
   ]);
-  const total = orphans.reduce((sum, sub) => sum + Number(sub.dead), Number(overview.totals.dead));
   const nothing = query.search
     ? empty(`No ${matching.length > 0 ? "existing " : ""}subscription with dead letters matches`)
     : empty(
@@ -44,7 +43,7 @@ export async function deadOverviewPage({ query, signal }) {
         h("p", {}, "A message that runs out of attempts, is rejected or expires will appear here."),
       );
   const content = [
-    pageHeader({ title: "Dead letters", note: `${plural(total, "message")} that failed for good` }),
+    pageHeader({ title: "Dead letters", note: `${plural(deadTotal(overview), "message")} that failed for good` }),
     card(
       "By subscription",
       { tools: searchBox("Search subscriptions"), isFlush: true },

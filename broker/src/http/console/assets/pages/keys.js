@@ -5,6 +5,7 @@ import { keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { plural } from "../lib/format.js";
 import { hrefWith, reload, subscriptionHref } from "../lib/location.js";
+import { leasedWord } from "../lib/session.js";
 import { listBody, loadListing } from "../ui/selection.js";
 import { loadActivity, subscriptionHeader } from "../ui/subscription-header.js";
 import { table } from "../ui/table.js";
@@ -30,7 +31,7 @@ export async function keysPage(visit, topic, name) {
     { label: "Key", kind: "text", cell: keyCell },
     { label: "Status", cell: (key) => status(sub, key) },
     { label: "Backlog", kind: "number", cell: (key) => figure(key.backlog) },
-    { label: "In flight", kind: "number", cell: (key) => figure(key.in_flight) },
+    { label: leasedWord(), kind: "number", cell: (key) => figure(key.in_flight) },
     {
       label: "Held by",
       kind: "number",

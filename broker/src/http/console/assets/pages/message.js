@@ -3,7 +3,7 @@
 import { editParts } from "../actions/group.js";
 import { editMessages } from "../actions/messages.js";
 import { sendCopy } from "../actions/send.js";
-import { ApiError, get, optional, subscriptionPath } from "../lib/api.js";
+import { ApiError, get, optional } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, duration, localTime, sentence } from "../lib/format.js";
 import { isWaitingForParts } from "../lib/groups.js";
@@ -20,9 +20,9 @@ import { topicTrail } from "../ui/subscription-header.js";
 import { outcomeStep, timelineCard } from "../ui/timeline.js";
 import { badge, button, card, copyable, errorBox, muted, notice, pageHeader } from "../ui/widgets.js";
 import { deadLetterView, loadLetter } from "./dead-letter.js";
-import { peek } from "./stored-message.js";
+import { loadQueueNames, readMessage, storedMessagePage } from "./stored-message.js";
 
-/** @import { Stored, View, Visit } from "../types.js" */
+/** @import { View, Visit } from "../types.js" */
 
 /**
  * Shows a dead letter, or once that is gone, what has become of its message. The address keeps the message's ID for
@@ -47,6 +47,15 @@ export async function messageByIdPage(visit, topic, name, id) {
   return messagePage(visit, topic, name, `${offset}`);
 }
 
+/**
+ * Shows a message of which only the topic is known: as a job if the topic has one queue, and otherwise as it is stored.
+ * @type {(visit: Visit, topic: string, offset: string) => Promise<View>}
+ */
+export async function jobPage(visit, topic, offset) {
+  const names = await loadQueueNames(topic, visit.signal);
+  return names.length === 1 ? messagePage(visit, topic, names[0], offset) : storedMessagePage(visit, topic, offset);
+}
+
 /** @type {(visit: Visit, topic: string, name: string, offset: string) => Promise<View>} */
 export async function messagePage(visit, topic, name, offset) {
   const sub = { topic, name };
@@ -55,13 +64,9 @@ export async function messagePage(visit, topic, name, offset) {
     story.dead_letter !== null && allows("read", topic) && (await loadLetter(visit, sub, story.dead_letter));
   if (letter) return deadLetterView(visit, sub, letter);
   const isOpen = isUnfinished(story);
-  const message = await visit.latest(`message ${offset} ${isOpen}`, async (signal) => {
-    // A redriven message may be older than any that the topic still stores, so the subscription is asked first.
-    const page = isOpen ? await get(subscriptionPath(sub, "messages"), { from: offset, limit: 1 }, signal) : null;
-    const listed = /** @type {Stored | undefined} */ (page?.messages[0]);
-    if (`${listed?.offset}` === offset) return listed;
-    return allows("read", topic) && optional(peek(topic, offset, [name], signal));
-  });
+  const message = await visit.latest(`message ${offset} ${isOpen}`, (signal) =>
+    optional(readMessage(topic, offset, [name], signal)),
+  );
   const { label, tone, text } = fate(story);
   const isAdmin = offers("admin", topic);
   const isEditable = isAdmin && isOpen && story.state !== "leased";

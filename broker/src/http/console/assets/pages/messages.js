@@ -6,7 +6,7 @@ import { conditionsOf, describe } from "../lib/conditions.js";
 import { excerpt, keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { hrefWith, subscriptionHref } from "../lib/location.js";
-import { offers } from "../lib/session.js";
+import { leasedWord, offers } from "../lib/session.js";
 import { taskOf } from "../lib/tasks.js";
 import { jobColumn } from "../ui/job-name.js";
 import { jobsCard } from "../ui/job-table.js";
@@ -19,13 +19,13 @@ import { badge, card, choices, figure, link, muted, time } from "../ui/widgets.j
 /** @import { FetchRows, Listing } from "../ui/selection.js" */
 /** @import { Conditions, Int, Listed, Tone, View, Visit } from "../types.js" */
 
-/** @type {Record<Listed["state"], [string, Tone | ""]>} */
-const STATES = {
+/** @type {() => Record<Listed["state"], [string, Tone | ""]>} */
+const badges = () => ({
   ready: ["Ready", ""],
-  leased: ["In flight", "info"],
+  leased: [leasedWord(), "info"],
   retrying: ["Retrying", "warn"],
   delayed: ["Delayed", ""],
-};
+});
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function messagesPage(visit, topic, name) {
@@ -43,7 +43,7 @@ export async function messagesPage(visit, topic, name) {
   });
   // The counts are those of the whole subscription.
   const isNarrowed = describe({ ...conditions, state: undefined }).length > 0;
-  const states = Object.entries({ "": ["All"], ...STATES, scheduled: ["Scheduled"] }).map(([state, [label]]) => ({
+  const states = Object.entries({ "": ["All"], ...badges(), scheduled: ["Scheduled"] }).map(([state, [label]]) => ({
     label,
     count: isNarrowed ? null : counts[state],
     href: hrefWith({ state: state || null, from: null }),
@@ -58,7 +58,10 @@ export async function messagesPage(visit, topic, name) {
   const list = table(listing.rows, (message) => message.offset, [
     isAdmin && checkColumn(listing),
     { label: "Offset", kind: "main", cell: ({ offset }) => link(hrefOf(offset), offset) },
-    { label: "State", cell: (row) => (hasNoHandler(row) ? badge("No handler", "warn") : badge(...STATES[row.state])) },
+    {
+      label: "State",
+      cell: (row) => (hasNoHandler(row) ? badge("No handler", "warn") : badge(...badges()[row.state])),
+    },
     jobColumn(listing.rows, { isSelectable: true }),
     listing.rows.some(keyText) && { label: "Key", cell: (message) => h("code.clip", {}, keyText(message)) },
     {

@@ -1,12 +1,13 @@
-// The whole broker: what needs attention, then the charts, then the subscriptions.
+// The whole broker: what needs attention, then the subscriptions, then the charts.
 
 import { createTopic } from "../actions/topic.js";
 import { get } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, duration, plural, setClock, size } from "../lib/format.js";
-import { offers } from "../lib/session.js";
+import { leasedWord, offers } from "../lib/session.js";
 import { attention, loadCluster } from "../ui/attention.js";
 import { activityCharts, loadStats } from "../ui/chart.js";
+import { deadTotal } from "../ui/problems.js";
 import { subscriptionTable } from "../ui/subscription-table.js";
 import { PAGE_ROWS, pager, searchBox, skipped } from "../ui/table.js";
 import { button, card, empty, link, pageHeader, stats } from "../ui/widgets.js";
@@ -24,19 +25,20 @@ export async function overviewPage(visit) {
   ]);
   setClock(overview.now);
   const { totals } = overview;
+  const dead = deadTotal(overview);
   const note = `${plural(totals.topics, "topic")} · ${plural(totals.subscriptions, "subscription")} · up ${duration(overview.uptime_ms)}`;
   const content = [
     pageHeader({ title: "Overview", note }),
     attention(overview, cluster),
     stats([
       { label: "Ready", value: count(totals.ready) },
-      { label: "In flight", value: count(totals.in_flight) },
+      { label: leasedWord(), value: count(totals.in_flight) },
       { label: "Scheduled", value: count(totals.scheduled) },
-      { label: "Dead letters", value: count(totals.dead), href: "#/dead", tone: Number(totals.dead) > 0 && "bad" },
+      { label: "Dead letters", value: count(dead), href: "#/dead", tone: dead > 0 && "bad" },
       { label: "Disk free", value: size(overview.disk.free), href: "#/cluster" },
     ]),
-    activityCharts(activity),
     card("Subscriptions", { tools: searchBox("Search subscriptions"), isFlush: true }, subscriptions(overview)),
+    activityCharts(activity),
   ];
   return { title: "Overview", content };
 }

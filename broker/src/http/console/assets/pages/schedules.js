@@ -17,7 +17,7 @@ import { href, hrefWith } from "../lib/location.js";
 import { hasAny, offers, preference } from "../lib/session.js";
 import { bodyCard, headersCard } from "../ui/message-content.js";
 import { lastJob, timing } from "../ui/schedule-parts.js";
-import { table, tableFooter } from "../ui/table.js";
+import { NOTHING_FURTHER, table, tableFooter } from "../ui/table.js";
 import {
   badge,
   button,
@@ -71,7 +71,7 @@ export async function schedulesPage({ query, signal }) {
     card(
       topic ? `Schedules of ${topic}` : "All schedules",
       { isFlush: true },
-      items.length > 0 ? list : empty("No schedules yet"),
+      items.length > 0 ? list : empty(after ? NOTHING_FURTHER : "No schedules yet"),
       (next || after) && paging,
     ),
   ];

@@ -5,7 +5,8 @@ import { get, subscriptionPath } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, plural, sentence, sinceStart } from "../lib/format.js";
 import { current, href, subscriptionHref } from "../lib/location.js";
-import { allows, offers } from "../lib/session.js";
+import { emptyInText, perSecondText } from "../lib/rates.js";
+import { allows, leasedWord, offers } from "../lib/session.js";
 import { loadPoints } from "../lib/task-points.js";
 import { ATTEMPTS_UNLIMITED, loadTasks, sortTasks } from "../lib/tasks.js";
 import { activityCharts, loadStats } from "../ui/chart.js";
@@ -58,6 +59,7 @@ export async function subscriptionPage(visit, topic, name) {
     warnings.map((text) => notice("warn", sentence(text))),
     unmatched(sub),
     counts(sub, countedSince),
+    rateTiles(sub),
     tasks.length > 0 && (await tasksCard(sub, tasks)),
     activityCharts(activity),
     h(
@@ -110,6 +112,8 @@ function stall(sub, problem, hasTasks) {
     problem === "no_handler" &&
       sub.waiting_tasks.map(({ task, reason }) => h("p.wrapped", {}, h("code", {}, task), `: ${reason}`)),
     problem === "no_handler" && h("p", {}, "The jobs lose no attempts, and run once a worker has the code for them."),
+    problem === "dropping" &&
+      h("p", {}, "They leave no dead letter. Add consumers, or raise the time to live or the topic's limit."),
     problem === "late" && h("p", {}, "Add consumers, raise its limits, or cancel what is no longer needed."),
     problem === "no_consumers" && h("p", {}, "Start its workers. The messages lose no attempts while they wait."),
     problem === "no_consumers" &&
@@ -126,7 +130,7 @@ function counts(sub, since) {
     mayRead && sub.mode === "queue" && subscriptionHref(sub, ["messages"], { state });
   return stats([
     { label: "Ready", value: count(sub.ready), href: listing("ready") },
-    { label: "In flight", value: count(sub.in_flight), href: listing("leased") },
+    { label: leasedWord(), value: count(sub.in_flight), href: listing("leased") },
     { label: "Scheduled", value: count(sub.scheduled), href: listing("scheduled") },
     {
       label: "Dead letters",
@@ -136,6 +140,17 @@ function counts(sub, since) {
     },
     { label: `Acked ${sinceStart(since)}`, value: count(sub.counters.acked) },
     Number(sub.lanes?.unsorted) > 0 && { label: "Unsorted", value: count(sub.lanes?.unsorted ?? 0) },
+  ]);
+}
+
+/** @param {Activity} sub */
+function rateTiles(sub) {
+  const { rates } = sub;
+  return stats([
+    { label: "In (last minute)", value: perSecondText(rates?.in_per_s) },
+    { label: "Out", value: perSecondText(rates?.out_per_s) },
+    { label: "Dropped", value: perSecondText(rates?.dropped_per_s), tone: Boolean(rates?.dropped_per_s) && "bad" },
+    { label: "Empty in", value: emptyInText(sub) },
   ]);
 }
 
@@ -180,7 +195,7 @@ function consumers({ sessions, takers, consumers: total, last_take_at: lastTake 
       cell: ({ name, since }) => [h("span.wrapped", {}, name || muted("unnamed")), since && h("p.hint", {}, since)],
     },
     { label: "Status", cell: (consumer) => consumer.status },
-    { label: "In flight", kind: "number", cell: (consumer) => figure(consumer.in_flight) },
+    { label: leasedWord(), kind: "number", cell: (consumer) => figure(consumer.in_flight) },
   ]);
   return [
     rows.length > 0 && list,

@@ -8,7 +8,7 @@ import { excerpt, keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { count, exactDuration, localTime, parseCount, size } from "../lib/format.js";
 import { href, hrefWith, reload, subscriptionHref } from "../lib/location.js";
-import { allows, offers } from "../lib/session.js";
+import { allows, leasedWord, offers } from "../lib/session.js";
 import { topicAttention } from "../ui/attention.js";
 import { jobColumn } from "../ui/job-name.js";
 import { ledgerCard } from "../ui/ledger.js";
@@ -78,7 +78,7 @@ function subscriptionList(all) {
     },
     { label: "Held back because", kind: "text", cell: (sub) => sub.stalled ?? muted("–") },
     { label: "Backlog", kind: "number", cell: (sub) => figure(sub.backlog) },
-    { label: "In flight", kind: "number", cell: (sub) => figure(sub.in_flight) },
+    { label: leasedWord(), kind: "number", cell: (sub) => figure(sub.in_flight) },
     {
       label: "Dead",
       kind: "number",

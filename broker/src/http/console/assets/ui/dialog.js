@@ -20,6 +20,7 @@ import { actions, button, copyable, notice } from "./widgets.js";
  * @property {Child} [intro]
  * @property {(Field | false)[]} [fields]
  * @property {boolean} [isDestructive]
+ * @property {boolean} [omitsUnedited] Whether the functions below get only the fields that the user has changed.
  * @property {(values: Values) => string} command
  * @property {(values: Values, work: Work) => Promise<Preview>} [preview] The button waits for its result.
  * @property {(values: Values, work: Work) => Promise<string | void>} run Returns the text of a toast.
@@ -53,10 +54,23 @@ export function openAction(action) {
   const dialog = openDialog(action.title, form);
   // Enter must not confirm a loss before its count has been read.
   if (fields.length === 0) (action.isDestructive || action.preview ? cancel : submit).focus();
+  // These are read back from the form, because its controls change some line breaks.
+  const initial = values(form);
   let step = new AbortController();
   let isRunning = false;
   dialog.addEventListener("close", () => step.abort());
   update(0);
+
+  function read() {
+    const all = Object.entries(values(form));
+    return Object.fromEntries(all.filter(([name, value]) => !action.omitsUnedited || value !== initial[name]));
+  }
+
+  /** @param {string} text */
+  function showCommand(text) {
+    const isShown = text !== "" && text.length <= COMMAND_LENGTH_MAX;
+    patch(equivalent, isShown && [h("p.hint", {}, "The same on the command line"), copyable(text)]);
+  }
 
   /** Abandons the preview in progress, and returns the means to report on the next piece of work. */
   function begin() {
@@ -71,11 +85,10 @@ export function openAction(action) {
   /** @param {number} delayMs */
   async function update(delayMs) {
     if (isRunning) return;
-    const [work, entered] = [begin(), values(form)];
-    const isComplete = fields.every((one) => !one.isRequired || entered[one.name]);
-    const text = isComplete ? action.command(entered) : "";
-    const isShown = text !== "" && text.length <= COMMAND_LENGTH_MAX;
-    patch(equivalent, isShown && [h("p.hint", {}, "The same on the command line"), copyable(text)]);
+    const work = begin();
+    const entered = read();
+    const isComplete = fields.every((one) => !one.isRequired || values(form)[one.name]);
+    showCommand(isComplete ? action.command(entered) : "");
     submit.toggleAttribute("disabled", action.preview !== undefined);
     if (!action.preview || !isComplete) return patch(outcome, null);
     if (!outcome.hasChildNodes()) work.report("Counting…");
@@ -84,6 +97,8 @@ export function openAction(action) {
       work.signal.throwIfAborted();
       const preview = await action.preview(entered, work);
       work.signal.throwIfAborted();
+      // The command may depend on what the preview has loaded.
+      showCommand(action.command(entered));
       const warnings = (preview.warnings ?? []).map((warning) => h("p", {}, sentence(warning)));
       const isHarmful = warnings.length > 0 || ((preview.isHarmful ?? action.isDestructive) && !preview.isPointless);
       patch(outcome, notice(isHarmful ? "warn" : "info", preview.text, warnings));
@@ -106,7 +121,7 @@ export function openAction(action) {
     const work = begin();
     let isOutdated = false;
     try {
-      const done = await action.run(values(form), work);
+      const done = await action.run(read(), work);
       dialog.close();
       if (done) toast(done);
       events.dispatchEvent(new Event("acted"));
@@ -122,6 +137,23 @@ export function openAction(action) {
     submit.removeAttribute("aria-disabled");
     if (isOutdated && dialog.open) update(RECOUNT_MS);
   }
+}
+
+/**
+ * Opens a form that changes something stored. It saves only the fields that were edited, so that it never undoes
+ * another operator's edit.
+ * @param {Omit<Action, "confirm" | "omitsUnedited"> & Required<Pick<Action, "preview">>} edit
+ */
+export function openEdit(edit) {
+  const isEdited = (/** @type {Values} */ edits) => Object.keys(edits).length > 0;
+  openAction({
+    ...edit,
+    confirm: "Save",
+    omitsUnedited: true,
+    command: (edits) => (isEdited(edits) ? edit.command(edits) : ""),
+    preview: async (edits, work) =>
+      isEdited(edits) ? edit.preview(edits, work) : { text: "Nothing is changed yet.", isPointless: true },
+  });
 }
 
 /**

@@ -2,6 +2,7 @@
 
 import { count, plural, relative } from "../lib/format.js";
 import { isWaitingForParts } from "../lib/groups.js";
+import { leasedWord } from "../lib/session.js";
 import { hasLostItsLetter } from "../lib/story.js";
 import { ATTEMPTS_UNLIMITED } from "../lib/tasks.js";
 import { DEATHS } from "./problems.js";
@@ -59,16 +60,18 @@ export function lastError({ history, outage_failures: free }) {
 export function fate(story) {
   const { state, outcome, failures, due, outage_failures: free } = story;
   const times = ["once", "twice"][failures - 1] ?? `${count(failures)} times`;
+  // A redrive or a rerun resets the count.
+  const again = story.redrives > 0 || story.earlier.length > 0 ? " after it was queued again" : "";
   const failed =
     story.max_attempts === ATTEMPTS_UNLIMITED
       ? `It has failed ${times}`
       : `${count(failures)} of its ${count(story.max_attempts)} attempts failed`;
   const excused = free ? ` ${plural(free.count, "outage error")} cost it no attempt.` : "";
-  const soFar = (failures > 0 ? ` ${failed}.` : "") + excused;
+  const soFar = (failures > 0 ? ` ${failed}${again}.` : "") + excused;
   if (outcome || state === "dead") {
     const { label, tone, phrase } = OUTCOMES[outcome ?? "dead"];
     const because = story.dead_reason && `because ${DEATHS[story.dead_reason] ?? story.dead_reason}`;
-    const start = failures > 0 ? `It failed ${times}, and then` : "It";
+    const start = failures > 0 ? `It failed ${times}${again}, and then` : "It";
     const when = story.finished_at && relative(story.finished_at);
     const words = [start, phrase, when, byWhom(outcome ?? "dead", story.finished_by), because];
     const text = `${words.filter(Boolean).join(" ")}.${excused}`;
@@ -84,7 +87,7 @@ export function fate(story) {
       if (failures > 0 || free) return { label: "Retrying", tone: "warn", text: `It waits for a retry.${soFar}` };
       return { label: "Delayed", tone: "info", text: `It is due ${due ? relative(due) : "later"}.` };
     case "leased":
-      return { label: "In flight", tone: "info", text: `It is leased to ${consumerName(story.consumer)}.${soFar}` };
+      return { label: leasedWord(), tone: "info", text: `It is with ${consumerName(story.consumer)}.${soFar}` };
     case "acked": {
       const causes = story.finished_as.join(" or ").replace("_", "-") || "acked or removed";
       return {

@@ -17,7 +17,7 @@ import { badge, button, card, choices, figure, muted, progress, time } from "./w
 /** The number of groups shown at first, and after the user asks for more. */
 const GROUPS_SHOWN = { few: 6, many: 100 };
 
-/** @type {(sub: {topic: string, name: string, dead?: Int}, tally: Tally) => HTMLElement} */
+/** @type {(sub: {topic: string, name: string, dead?: Int, isDeleted?: boolean}, tally: Tally) => HTMLElement} */
 export function groupsCard(sub, tally) {
   const { query } = current();
   const scope = scopeOf(conditionsIn(query));

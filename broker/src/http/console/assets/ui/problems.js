@@ -46,6 +46,7 @@ const PROBLEMS = {
   no_consumers: { label: "No consumers", tone: "warn" },
   no_handler: { label: "No handler", tone: "warn" },
   paused: { label: "Paused", tone: "warn", ofTasks: "Task paused" },
+  dropping: { label: "Dropping", tone: "warn" },
   late: { label: "Late", tone: "warn" },
   stalled: { label: "Held back", tone: "warn" },
   dead_letters: { label: "Dead letters", tone: "info" },
@@ -152,7 +153,7 @@ export function finding(sub, problem) {
 }
 
 /**
- * Returns the problems that keep a subscription from delivering.
+ * Returns the problems that keep a subscription from delivering all its messages.
  * @param {Row} sub
  */
 export const stalls = (sub) => sub.problems.filter((problem) => !problem.endsWith("dead_letters"));
@@ -163,6 +164,13 @@ export function statusBadge(sub) {
   if (problem) return badge(finding(sub, problem).label, finding(sub, problem).tone);
   return sub.consumed ? badge("Active", "good") : badge("Idle");
 }
+
+/**
+ * Returns the number of all dead letters, including those of deleted subscriptions.
+ * @param {Overview} overview
+ */
+export const deadTotal = ({ totals, deleted_with_dead: orphans }) =>
+  orphans.reduce((sum, sub) => sum + Number(sub.dead), Number(totals.dead));
 
 /**
  * Returns whether one of the broker's warnings is about a member.

@@ -11,7 +11,7 @@ import { badge, link, muted, time } from "./widgets.js";
 /** @type {Record<NonNullable<Schedule["last_job"]>["state"], [string, Tone | ""]>} */
 const STATES = {
   delayed: ["Delayed", "info"],
-  ready: ["Waiting", "info"],
+  ready: ["Ready", "info"],
   running: ["Running", "info"],
   retrying: ["Retrying", "warn"],
   succeeded: ["Succeeded", "good"],
@@ -26,10 +26,10 @@ export const timing = ({ cron, time_zone: zone, every_ms: ms }) =>
   ms === null ? [h("code", {}, cron), " ", muted(zone)] : `every ${exactDuration(ms)}`;
 
 /** @type {(schedule: Schedule) => Child} */
-export function lastJob({ last_job: job }) {
+export function lastJob({ topic, last_job: job }) {
   if (!job) return muted("–");
   return [
-    link(href(["find"], { q: job.id }), badge(...STATES[job.state])),
+    link(href(["topics", topic, "job", job.offset]), badge(...STATES[job.state])),
     job.at && [" ", muted(time(job.at))],
     job.error && h("div.failure", { title: job.error }, job.error),
   ];

@@ -6,7 +6,7 @@ import { h } from "../lib/dom.js";
 import { count, errorText } from "../lib/format.js";
 import { current, go, hrefWith, redraw, reload } from "../lib/location.js";
 import { zoneName } from "../lib/times.js";
-import { PAGE_ROWS, applySearch, isSearchPending, searchBox, tableFooter } from "./table.js";
+import { NOTHING_FURTHER, PAGE_ROWS, applySearch, isSearchPending, searchBox, tableFooter } from "./table.js";
 import { toast } from "./toast.js";
 import { actions, badge, button, empty, link, muted, notice } from "./widgets.js";
 
@@ -180,8 +180,9 @@ export function listBody({ rows, next, refusal }, nothing, table, searched = `Se
     ["First page", !isFirst && hrefWith({ from: null })],
     [isUnfinished ? "Keep searching" : "Next", next !== null && hrefWith({ from: next })],
   ]);
+  const none = isFirst ? nothing : NOTHING_FURTHER;
   return [
-    rows.length > 0 ? table : empty(next === null ? nothing : "No match so far"),
+    rows.length > 0 ? table : empty(next === null ? none : "No match so far"),
     (!isFirst || next !== null) && links,
   ];
 }

@@ -22,6 +22,8 @@ import { actions, muted } from "./widgets.js";
 
 /** The number of rows on a page. */
 export const PAGE_ROWS = 25;
+/** What an empty page says unless it is the first, because those before it may still have rows. */
+export const NOTHING_FURTHER = "Nothing is left on this page";
 
 /**
  * @template T

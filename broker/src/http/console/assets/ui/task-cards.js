@@ -121,11 +121,12 @@ function ownLimits({ rate, max_in_flight: running }) {
 export function failureCard(task) {
   const { last_failure: failure, failing_since: since, failures_in_a_row: streak } = task;
   if (!failure) return null;
-  const job = link(queueHref(task, ["messages", failure.offset]), "Open the job");
+  // A failure always has a text, until that is erased with its job.
+  const job = failure.error && link(queueHref(task, ["messages", failure.offset]), "Open the job");
   return card(
     "Last failure",
     { tools: job },
-    failure.error ? errorBox(markedIfCut(failure.error)) : muted("It had no error text."),
+    failure.error ? errorBox(markedIfCut(failure.error)) : muted("Its job has been removed, and with it the error."),
     facts([
       ["When", [time(failure.at), failure.code !== 0 && `, with code ${failure.code}`]],
       ["Failing since", since && `${localTime(since)}, ${plural(streak, "attempt")} in a row`],

@@ -63,5 +63,6 @@ export function taskJobsCard(task) {
 /** Returns the selection in the card, with which a dialog starts. Someone who has typed a time expects it to apply. */
 function typed() {
   const { listed, from, to } = values(/** @type {HTMLElement} */ (document.querySelector(".job-finder")));
-  return { state: listed.toLowerCase(), since: from, until: to };
+  // The card starts with this state, so it is no choice of the user's, and each dialog has its own default.
+  return { ...(listed !== "Dead" && { state: listed.toLowerCase() }), since: from, until: to };
 }

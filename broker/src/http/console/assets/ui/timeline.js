@@ -12,16 +12,28 @@ import { badge, card, errorBox, muted } from "./widgets.js";
 /** @import { Attempt, EarlierOutcome, Explanation, Parts, Tone } from "../types.js" */
 /** @typedef {{tone: Tone | "", title: Child, at?: string | null, detail?: Child}} Step */
 
+/** The broker keeps this many failures of one run, and twice as many of all runs. */
+const FAILURES_KEPT = 10;
+
 /**
- * @param {{publishedAt?: string | null, earlier: EarlierOutcome[], failures: number, history: Attempt[], last: Step,
- *   stacks: Explanation["stacks"], outage_failures: Explanation["outage_failures"], parts?: Parts | null}} life
+ * @param {{publishedAt?: string | null, earlier: EarlierOutcome[], failures: number, redrives: number,
+ *   history: Attempt[], last: Step, stacks: Explanation["stacks"], outage_failures: Explanation["outage_failures"],
+ *   parts?: Parts | null}} life
  */
-export function timelineCard({ publishedAt, earlier, failures, history, last, stacks, outage_failures: free, parts }) {
+export function timelineCard(life) {
+  const { publishedAt, earlier, failures, redrives, history, last, stacks, outage_failures: free, parts } = life;
   /** @type {Step[]} */
   const steps = publishedAt ? [{ tone: "", title: "Published", at: publishedAt }] : [];
+  const recorded = earlier.reduce((sum, run) => sum + run.history.length, history.length);
   for (const run of earlier) {
-    steps.push(...attemptSteps(run.history, 0, stacks, parts), outcomeStep(run.outcome, run.at, run.by));
-    steps.push({ tone: "info", title: "Queued again" });
+    // The broker keeps no count for an earlier run, so its attempts have numbers only if none can be missing.
+    const isWhole = run.history.length < FAILURES_KEPT && recorded < 2 * FAILURES_KEPT;
+    if (!isWhole) steps.push({ tone: "", title: muted("Any earlier failures are no longer recorded") });
+    steps.push(...attemptSteps(run.history, isWhole ? 0 : null, stacks, parts));
+    steps.push(outcomeStep(run.outcome, run.at, run.by), { tone: "info", title: "Queued again" });
+  }
+  if (earlier.length === 0 && redrives > 0) {
+    steps.push({ tone: "info", title: "Queued again", detail: muted("Its attempts before that are not recorded.") });
   }
   const omitted = Math.max(failures - history.length, 0);
   if (omitted > 0) steps.push({ tone: "", title: muted(`${plural(omitted, "earlier failure")}, no longer recorded`) });
@@ -52,16 +64,17 @@ function outageStep({ count, first_at: first, last_at: at, code, error }) {
   };
 }
 
-/** @type {(history: Attempt[], before: number, stacks: Explanation["stacks"], parts?: Parts | null) => Step[]} */
+/** @type {(history: Attempt[], before: number | null, stacks: Explanation["stacks"], parts?: Parts | null) => Step[]} */
 function attemptSteps(history, before, stacks, parts) {
   return history.map((attempt, at) => {
     const error = attempt.error && errorBox(attempt.error);
     // The broker records the failure of a group as a rejection without a consumer.
     if (parts && attempt.outcome === "reject" && !attempt.consumer && Number(attempt.duration_ms) === 0)
       return { tone: "warn", title: "Stopped waiting for its parts", at: attempt.at, detail: error };
+    const name = before === null ? "An attempt" : `Attempt ${before + at + 1}`;
     return {
       tone: "warn",
-      title: [`Attempt ${before + at + 1} ${ending(attempt)} `, attempt.code !== 0 && badge(`code ${attempt.code}`)],
+      title: [`${name} ${ending(attempt)} `, attempt.code !== 0 && badge(`code ${attempt.code}`)],
       at: attempt.at,
       detail: [
         error,

@@ -5,6 +5,8 @@ use millpond_protocol::Timestamp;
 use super::timer_handlers::after_snapshot;
 use crate::effect::Proposal;
 use crate::queue::Queue;
+use crate::record::{BulkActionPlan, Change, Collection};
+use crate::state::subscription::Subscription;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
@@ -28,7 +30,7 @@ impl Queue {
             return None;
         }
         let mut record = None;
-        if !self.waits_for_snapshot(&action.plan.change) {
+        if !self.waits_for_snapshot(&action.plan.change) && !self.waits_for_purge(&action.plan) {
             match self.step_matches(&step, now) {
                 Some((offsets, next)) => record = self.step_record(key, &offsets, next, now).ok(),
                 None => _ = self.scheduler.bulk_actions_to_read.insert(key),
@@ -48,6 +50,18 @@ impl Queue {
             self.scheduler.bulk_actions_behind_sorting.remove(&key);
             self.scheduler.due_bulk_actions.push_back(key);
         }
+    }
+
+    /// Returns whether a redrive must wait, because the next step of a purge or a deletion would remove what it returns.
+    fn waits_for_purge(&self, plan: &BulkActionPlan) -> bool {
+        let (Collection::DeadLetters { source_topic, subscription, .. }, Change::Redrive(_)) =
+            (&plan.collection, &plan.change)
+        else {
+            return false;
+        };
+        let topic = self.topics.id_of(source_topic).and_then(|id| self.topics.get(&id));
+        let id = topic.and_then(|topic| topic.subscriptions.get(subscription.as_str()));
+        id.and_then(|id| self.subscriptions.get(id)).is_some_and(Subscription::is_being_emptied)
     }
 
     fn waits_for_sorting(&self, key: u64) -> bool {

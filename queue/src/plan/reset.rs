@@ -2,12 +2,13 @@
 
 use std::ops::Range;
 
-use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, WireError};
 
 use crate::level::Level;
 use crate::limits::{REVOCATIONS_MAX, STEP_ROWS_MAX};
 use crate::queue::Queue;
-use crate::record::{BulkOperation, BulkRecord, Record};
+use crate::record::{BulkOperation, BulkRecord, Record, StartPosition};
+use crate::rules::admin::arrivals::messages_arrived;
 use crate::state::bulk_actions::reset::{Action, Progress};
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
@@ -36,6 +37,39 @@ impl Queue {
         let is_small =
             leases <= REVOCATIONS_MAX && self.fits(self.scope(topic, &progress), 0..topic.next);
         (!is_small).then_some(Record::Bulk(BulkRecord::Begin(operation)))
+    }
+
+    /// Checks a record whose preview has reported the position `counted`, before it is logged. A publish that is only
+    /// admitted counts as arrived, because it is applied first.
+    ///
+    /// # Errors
+    /// As [`Self::check_position`].
+    pub fn admit_confirmed(&self, record: &Record<'_>, counted: u64) -> Result<(), WireError> {
+        let Some(operation) = BulkOperation::of(record) else {
+            return Ok(());
+        };
+        match self.topic_and_arrivals(operation) {
+            Some((topic, _)) if topic.admitted.messages > 0 => Err(messages_arrived()),
+            _ => self.check_position(operation, counted),
+        }
+    }
+
+    /// Returns the record that takes the place of one that [`Self::admit_confirmed`] has just passed, or of its `Begin`
+    /// record. It spares what the records before it bring, which admission cannot see: dead letters and redriven messages.
+    #[must_use]
+    pub fn plan_confirmed(&self, record: &Record<'_>, position: u64) -> Option<Record<'static>> {
+        let operation = record.operation()?;
+        let (topic, _) = self.topic_and_arrivals(operation)?;
+        // A stream's consumer has its commits refused until its seek takes effect, so that seek must not fail.
+        if let BulkOperation::Seek(subscription, _) = operation
+            && !self.subscriptions.get(&subscription)?.is_queue()
+        {
+            let to = StartPosition::At(Offset(topic.next));
+            return Some(Record::SubscriptionSeek { subscription, to });
+        }
+        let has_steps = matches!(record, Record::Bulk(_));
+        let confirmed = BulkRecord::Confirmed { operation, position, has_steps };
+        self.has_level(Level::Successors).then_some(Record::Bulk(confirmed))
     }
 
     /// Returns whether a seek, a purge or a deletion has begun and has not ended.

@@ -81,6 +81,8 @@ struct Plan<'a, R> {
     /// Records that are logged just before `record`.
     before: Vec<Record<'a>>,
     record: Record<'a>,
+    /// The position that the mutation's preview has reported, if it must keep to that count.
+    position: Option<u64>,
     warnings: Vec<String>,
     finish: Finish<R>,
 }
@@ -211,11 +213,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         position: Option<u64>,
     ) -> Planned<'a, AnyReply> {
         let plan = self.plan(mutation, operator)?;
-        if position.is_some_and(|counted| self.queue.has_arrivals_since(&plan.record, counted)) {
-            let text = "messages have arrived since the count, so nothing was changed; count again";
-            return Err(WireError::new(ErrorCode::NotEmpty, text));
+        if let Some(counted) = position {
+            self.queue.admit_confirmed(&plan.record, counted)?;
         }
-        Ok(plan)
+        Ok(Plan { position, ..plan })
     }
 
     /// Checks a mutation and builds its record. The planners that are methods of the shard also
@@ -345,6 +346,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let bulk = (!is_disk_short).then(|| self.queue.plan_bulk(&plan.record));
         let stepped = bulk_action.or(redrive).or(bulk.flatten());
         let record = stepped.as_ref().unwrap_or(&plan.record);
+        let confirmed = plan.position.and_then(|at| self.queue.plan_confirmed(record, at));
+        let record = confirmed.as_ref().unwrap_or(record);
         for record in &plan.before {
             self.push(record, Origin::Own);
         }
@@ -390,7 +393,13 @@ impl<'a, R: Send + 'static> Plan<'a, R> {
         record: Record<'a>,
         finish: impl FnOnce(&Queue, Timestamp, Applied) -> Result<R, WireError> + Send + 'static,
     ) -> Self {
-        Self { before: Vec::new(), record, warnings: Vec::new(), finish: Box::new(finish) }
+        Self {
+            before: Vec::new(),
+            record,
+            position: None,
+            warnings: Vec::new(),
+            finish: Box::new(finish),
+        }
     }
 
     fn warn(self, warnings: Vec<String>) -> Self {

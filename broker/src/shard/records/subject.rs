@@ -176,16 +176,18 @@ fn edit_target(record: &EditRecord) -> Option<Target<'_>> {
 
 fn bulk_target(record: &BulkRecord) -> Option<Target<'_>> {
     Some(match record {
-        BulkRecord::Begin(BulkOperation::Purge(topic) | BulkOperation::DeleteTopic(topic))
-        | BulkRecord::EndDelays { topic }
-        | BulkRecord::Trim { topic }
-        | BulkRecord::RestoreExpirations { topic } => Target::Topic(*topic),
-        BulkRecord::Begin(
+        BulkRecord::Begin(operation) | BulkRecord::Confirmed { operation, .. } => match operation {
+            BulkOperation::Purge(topic) | BulkOperation::DeleteTopic(topic) => {
+                Target::Topic(*topic)
+            }
             BulkOperation::Seek(subscription, _)
             | BulkOperation::Rewind(subscription, ..)
             | BulkOperation::DeleteSubscription(subscription)
-            | BulkOperation::DeleteSqsQueue(subscription),
-        ) => Target::Subscription(*subscription),
+            | BulkOperation::DeleteSqsQueue(subscription) => Target::Subscription(*subscription),
+        },
+        BulkRecord::EndDelays { topic }
+        | BulkRecord::Trim { topic }
+        | BulkRecord::RestoreExpirations { topic } => Target::Topic(*topic),
         BulkRecord::EndLeases(leases) => Target::Session(leases.session),
         BulkRecord::Redrive(redrive) => Target::Named(&redrive.source_topic, &redrive.subscription),
         BulkRecord::Step { .. } => return None,

@@ -88,7 +88,7 @@ impl<S: Storage> BeforePurge<S> {
 }
 
 impl Search<'_> {
-    /// Applies an entry in two parts, because the moment and the purge may each lie between its records.
+    /// Applies an entry in parts, because the moment and the purge may each lie between its records.
     fn apply(
         &mut self,
         entry: &ReplayEntry<'_>,
@@ -106,29 +106,49 @@ impl Search<'_> {
             let view = view.and_then(|id| queue.topic_view(id));
             self.end_at_moment = Some(view.map_or(Offset(0), |view| view.next));
         }
-        let mut later = entry.records().filter(|record| record.stamp > moment);
-        let purge = later.find(|record| self.is_purge(record));
-        let is_wanted = |record: &ReplayRecord<'_>| {
-            record.stamp > moment && purge.is_none_or(|it| record.place.record < it.place.record)
-        };
-        let applied = self.replayer.apply_entry(entry, is_wanted, rows);
-        applied.map_err(Stop::Failed)?;
-        purge.map_or(Ok(()), |purge| Err(Stop::Purge(Timestamp(purge.stamp))))
+        // Only the state just before a purge tells whether it is refused.
+        let mut applied_to = moment;
+        for record in entry.records().filter(|record| record.stamp > moment) {
+            // A record that cannot be decoded is reported when it is applied.
+            let Ok(decoded) = Record::decode(record.kind, record.body) else {
+                continue;
+            };
+            if decoded.operation().is_some() {
+                self.apply_between(entry, applied_to, record.stamp - 1, rows)?;
+                applied_to = record.stamp - 1;
+                if self.is_purge(&decoded) {
+                    return Err(Stop::Purge(Timestamp(record.stamp)));
+                }
+            }
+        }
+        self.apply_between(entry, applied_to, u64::MAX, rows)
     }
 
-    fn is_purge(&self, record: &ReplayRecord<'_>) -> bool {
-        // A record that cannot be decoded is reported later, when it is applied.
-        let Ok(decoded) = Record::decode(record.kind, record.body) else {
-            return false;
-        };
-        let operation = match decoded.unnamed() {
-            Record::Bulk(BulkRecord::Begin(operation)) => Some(*operation),
-            other => BulkOperation::of(other),
-        };
-        matches!(
-            operation,
-            Some(BulkOperation::Purge(id) | BulkOperation::DeleteTopic(id))
-                if self.replayer.queue.topic_id(self.topic) == Some(id)
-        )
+    /// Applies an entry's records with timestamps after `after`, up to and including `last`.
+    fn apply_between(
+        &mut self,
+        entry: &ReplayEntry<'_>,
+        after: u64,
+        last: u64,
+        rows: &mut RowSink<'_, impl StorageFile>,
+    ) -> Result<(), Stop> {
+        let is_wanted = |record: &ReplayRecord<'_>| after < record.stamp && record.stamp <= last;
+        self.replayer.apply_entry(entry, is_wanted, rows).map_err(Stop::Failed)
+    }
+
+    /// Returns whether `record` would purge or delete the topic if it were applied next.
+    fn is_purge(&self, record: &Record<'_>) -> bool {
+        let queue = &self.replayer.queue;
+        let is_refused = matches!(
+            *record,
+            Record::Bulk(BulkRecord::Confirmed { operation, position, .. })
+                if queue.check_position(operation, position).is_err()
+        );
+        !is_refused
+            && matches!(
+                record.operation(),
+                Some(BulkOperation::Purge(id) | BulkOperation::DeleteTopic(id))
+                    if queue.topic_id(self.topic) == Some(id)
+            )
     }
 }

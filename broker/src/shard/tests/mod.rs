@@ -4,6 +4,7 @@
 
 mod aging;
 mod clock_steps;
+mod confirmed;
 mod disk;
 mod erasure;
 mod full_disk;

@@ -37,6 +37,13 @@ impl Queue {
     ) -> Applied {
         match *record {
             BulkRecord::Begin(operation) => self.begin_reset(at, operation, out),
+            BulkRecord::Confirmed { operation, position, has_steps } => {
+                match self.check_position(operation, position) {
+                    Err(error) => Applied::Error(error),
+                    Ok(()) if has_steps => self.begin_reset(at, operation, out),
+                    Ok(()) => self.apply_record(at, &operation.record(), out),
+                }
+            }
             BulkRecord::Step { id, low, high } => self.step_reset(at, id, low.0..high.0, out),
             BulkRecord::EndDelays { topic } => self.end_overdue_delays(topic),
             BulkRecord::Trim { topic } => self.continue_trim(topic),

@@ -32,6 +32,14 @@ pub enum BulkRecord {
     },
     EndLeases(Box<EndedLeases>),
     Redrive(Box<CountedRedrive>),
+    /// An operation that is refused if it would discard more than its preview has counted. It needs `Level::Successors`.
+    Confirmed {
+        operation: BulkOperation,
+        /// See [`Queue::arrival_position`](crate::Queue::arrival_position).
+        position: u64,
+        /// Whether it takes the place of `Begin`, and not of the operation's own record.
+        has_steps: bool,
+    },
 }
 
 /// Some of the leases of a session that is about to end.
@@ -87,6 +95,17 @@ impl Record<'_> {
     #[must_use]
     pub fn as_seek(&self) -> Option<(SubscriptionId, StartPosition, Keep)> {
         BulkOperation::of(self)?.as_seek()
+    }
+
+    /// Returns the operation that a record carries out or begins, unless it is refused.
+    #[must_use]
+    pub fn operation(&self) -> Option<BulkOperation> {
+        match self {
+            Self::Bulk(BulkRecord::Begin(operation) | BulkRecord::Confirmed { operation, .. }) => {
+                Some(*operation)
+            }
+            other => BulkOperation::of(other),
+        }
     }
 }
 

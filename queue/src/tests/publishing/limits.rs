@@ -300,10 +300,10 @@ fn a_publish_counts_as_arrived_from_its_admission() {
     let topic = rig.topic("t");
     let purge = Record::TopicPurge { topic };
     let counted = rig.queue.arrival_position(&purge).unwrap();
-    assert!(!rig.queue.has_arrivals_since(&purge, counted));
+    assert!(rig.queue.admit_confirmed(&purge, counted).is_ok());
     let bytes = batch(&[Message::new("x")], 1..);
     let append = rig.queue.admit_append(PublishRecord::without_producer(topic, 1, &bytes)).unwrap();
-    assert!(rig.queue.has_arrivals_since(&purge, counted));
+    assert!(rig.queue.admit_confirmed(&purge, counted).is_err());
     rig.apply(&append);
-    assert!(rig.queue.has_arrivals_since(&purge, counted));
+    assert!(rig.queue.admit_confirmed(&purge, counted).is_err());
 }

@@ -302,7 +302,8 @@ fn the_bytes_of_the_records_are_fixed_for_ever() {
         target: RedriveTarget::Topic,
         counts: LetterCounts { matching: 9, redrivable: 8 },
     };
-    let records: [(_, &[u8]); 11] = [
+    let operation = BulkOperation::Purge(topic);
+    let records: [(_, &[u8]); 12] = [
         (begin(BulkOperation::Seek(sub, StartPosition::At(low))), &[0, 0, 5, 2, 8]),
         (begin(BulkOperation::Purge(topic)), &[0, 1, 3]),
         (begin(BulkOperation::DeleteTopic(topic)), &[0, 2, 3]),
@@ -314,6 +315,7 @@ fn the_bytes_of_the_records_are_fixed_for_ever() {
         (BulkRecord::RestoreExpirations { topic }, &[4, 3]),
         (BulkRecord::EndLeases(Box::new(leases)), &[5, 6, 0, 1, 8, 2, 1, 1, 9, 2, 1]),
         (BulkRecord::Redrive(Box::new(redrive)), &[6, 3, 1, b't', 1, b's', 0, 0, 0, 1, 7, 1, 9, 8]),
+        (BulkRecord::Confirmed { operation, position: 9, has_steps: true }, &[7, 1, 3, 9, 1]),
     ];
     for (record, bytes) in records {
         assert_eq!(Record::decode(45, bytes), Ok(Record::Bulk(record)));

@@ -21,7 +21,7 @@ use self::survey::Facts;
 pub use self::survey::Survey;
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::{BulkRecord, Keep, Record, Rules, StartPosition};
+use crate::record::{BulkRecord, Keep, Record, Rules};
 use crate::rules::capacity::eviction::Eviction;
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offsets::set::OffsetSet;
@@ -30,41 +30,6 @@ use crate::state::topic::Topic;
 use crate::state::topic::usage::Usage;
 
 impl Queue {
-    /// Returns a number that rises whenever a message is published or returned that `record` would discard. It is `None`
-    /// for a record that spares such messages, or whose purpose includes future ones.
-    #[must_use]
-    pub fn arrival_position(&self, record: &Record<'_>) -> Option<u64> {
-        self.topic_and_arrivals(record).map(|(_, position)| position)
-    }
-
-    /// Returns whether `record` would discard a message that has arrived since [`Self::arrival_position`] gave `counted`. A
-    /// publish that is only admitted counts too, because it is applied first.
-    #[must_use]
-    pub fn has_arrivals_since(&self, record: &Record<'_>, counted: u64) -> bool {
-        self.topic_and_arrivals(record)
-            .is_some_and(|(topic, position)| position != counted || topic.admitted.messages > 0)
-    }
-
-    fn topic_and_arrivals(&self, record: &Record<'_>) -> Option<(&Topic, u64)> {
-        let entered = |sub: &Subscription, topic: &Topic| {
-            sub.ledger.as_ref().map_or(topic.next, |ledger| ledger.entered(topic.next))
-        };
-        match record {
-            Record::TopicPurge { topic } | Record::TopicDelete { topic } => {
-                let topic = self.topics.get(topic)?;
-                let counts = self.subscriptions_of(topic).map(|sub| entered(sub, topic));
-                Some((topic, counts.fold(topic.next, u64::wrapping_add)))
-            }
-            Record::SubscriptionDelete { subscription }
-            | Record::SubscriptionSeek { subscription, to: StartPosition::Latest } => {
-                let sub = self.subscriptions.get(subscription)?;
-                let topic = self.topics.get(&sub.topic)?;
-                Some((topic, entered(sub, topic)))
-            }
-            _ => None,
-        }
-    }
-
     /// Returns the messages that applying `record` at `now` would affect. Leaves the state unchanged.
     ///
     /// # Errors
@@ -100,7 +65,9 @@ impl Queue {
         now: Timestamp,
     ) -> Impact {
         match record {
-            Record::Bulk(BulkRecord::Begin(operation)) => {
+            Record::Bulk(
+                BulkRecord::Begin(operation) | BulkRecord::Confirmed { operation, .. },
+            ) => {
                 return self.surveyed_impact(&operation.record(), survey, now);
             }
             // Its counts are in its outcome.

@@ -89,7 +89,8 @@ impl Queue {
     /// an idle broker needs it.
     #[must_use]
     pub fn continue_forgetting(&self) -> Option<Record<'static>> {
-        if !self.history.has_stale() || !self.has_level(Level::Causes) {
+        let has_work = self.history.has_stale() || self.history.has_orphaned();
+        if !has_work || !self.has_level(Level::Causes) {
             return None;
         }
         let topic = *self.topics.keys().next()?;

@@ -18,6 +18,9 @@ pub struct SharedHistory {
     stale: Table<u64, Range<u64>>,
     /// The blocks of task indexes whose messages may all be gone: from a topic and a number up to the row's number.
     stale_blocks: Table<(TopicId, Offset), u64>,
+    /// For each topic, the offsets among which it may remember messages that are in no subscription's history. Empty
+    /// below `Level::Successors`.
+    orphaned: Table<u64, Range<u64>>,
     /// The operator behind the record that is being applied. Empty between records, and if there is none.
     pub operator: Arc<str>,
     /// The reports for the settlements of the next record. Empty between log entries.
@@ -28,7 +31,7 @@ pub struct SharedHistory {
     pub topic_updated_at: Timestamp,
 }
 
-owns_tables!(SharedHistory: operators, stale, stale_blocks);
+owns_tables!(SharedHistory: operators, stale, stale_blocks, orphaned);
 
 /// Something that an operator has asked for.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -44,12 +47,13 @@ pub enum Task {
 struct Name(Arc<str>);
 
 impl SharedHistory {
-    /// Creates the queue's tables 2, 3 and 6.
+    /// Creates the queue's tables 2, 3, 6 and 7.
     pub fn new(store: &Store) -> Self {
         Self {
             operators: Table::new(TableId(Owner::Queue, 2), store),
             stale: Table::new(TableId(Owner::Queue, 3), store),
             stale_blocks: Table::new(TableId(Owner::Queue, 6), store),
+            orphaned: Table::new(TableId(Owner::Queue, 7), store),
             operator: Arc::default(),
             next_reports: ReportsRecord::default(),
             progress: Progress::default(),
@@ -67,12 +71,7 @@ impl SharedHistory {
 
     /// Notes that a subscription may have rows to drop among these offsets.
     pub fn mark_stale(&mut self, id: SubscriptionId, offsets: Range<u64>) {
-        let widen = |known: &mut Range<u64>| {
-            *known = known.start.min(offsets.start)..known.end.max(offsets.end);
-        };
-        if self.stale.edit(id.0.into(), widen).is_none() {
-            self.stale.insert_new(id.0.into(), offsets);
-        }
+        mark(&mut self.stale, id.0.into(), offsets);
     }
 
     /// Removes and returns the mark of the first subscription from `from` on, wrapping around.
@@ -93,6 +92,20 @@ impl SharedHistory {
     pub fn pop_stale_blocks(&mut self) -> Option<(TopicId, Range<u64>)> {
         let ((id, start), end) = self.stale_blocks.pop_first_in(..)?;
         Some((id, start.0..end))
+    }
+
+    /// Notes that some of these messages may have lost their last history.
+    pub fn mark_orphaned(&mut self, id: TopicId, offsets: Range<u64>) {
+        mark(&mut self.orphaned, id.0.into(), offsets);
+    }
+
+    pub fn pop_orphaned(&mut self) -> Option<(TopicId, Range<u64>)> {
+        let (id, offsets) = self.orphaned.pop_first_in(..)?;
+        Some((TopicId(id as u32), offsets))
+    }
+
+    pub fn has_orphaned(&self) -> bool {
+        !self.orphaned.is_empty()
     }
 
     pub fn has_operators(&self) -> bool {
@@ -125,6 +138,16 @@ impl Task {
             Self::BulkAction(bulk_action) => join(1, bulk_action),
             Self::Reset(id) => join(2, id.0),
         }
+    }
+}
+
+/// Stores a range, or widens the one that `key` has so that it includes this one.
+fn mark(marks: &mut Table<u64, Range<u64>>, key: u64, offsets: Range<u64>) {
+    let widen = |known: &mut Range<u64>| {
+        *known = known.start.min(offsets.start)..known.end.max(offsets.end);
+    };
+    if marks.edit(key, widen).is_none() {
+        marks.insert_new(key, offsets);
     }
 }
 

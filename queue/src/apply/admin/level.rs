@@ -14,6 +14,7 @@ impl Queue {
         let had_outages = self.has_level(Level::Outages);
         let had_failures = self.has_level(Level::Failures);
         let had_holds = self.has_level(Level::Holds);
+        let had_successors = self.has_level(Level::Successors);
         if level > self.level() {
             self.raised_level = Some(level);
         }
@@ -53,6 +54,11 @@ impl Queue {
         if !had_holds && self.has_level(Level::Holds) && !self.topics.is_empty() {
             self.strict_fields_from = self.last;
             self.dirty.mark(dirty::STRICT_FIELDS_FROM);
+        }
+        if !had_successors {
+            for id in Vec::from_iter(self.topics.keys().copied()) {
+                self.note_orphans_from(id, 0);
+            }
         }
         Applied::Done
     }

@@ -389,6 +389,7 @@ impl Queue {
     /// dead-letter topic is removed if it is unused.
     pub(super) fn remove_subscription(&mut self, id: SubscriptionId, out: &mut Vec<Effect>) {
         self.subscriptions.note_push_change(id);
+        self.note_orphans_of(id);
         self.revoke(id, 0, u64::MAX, LostReason::Deleted, out);
         self.abandon_members(id);
         self.drop_retries(id);

@@ -142,6 +142,9 @@ impl Queue {
         if !is_due {
             return;
         }
+        if self.history.has_orphaned() {
+            self.forget_orphaned();
+        }
         self.drop_stale_blocks();
         if !self.history.has_stale() {
             return;

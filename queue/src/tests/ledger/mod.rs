@@ -1,9 +1,11 @@
 //! The ledger, and the rules that keep messages from disappearing.
 
 mod causes;
+mod confirmed;
 mod erased;
 mod filters;
 mod history;
+mod orphaned;
 mod parked;
 mod redrives;
 mod remembered;

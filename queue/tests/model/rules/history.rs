@@ -16,8 +16,8 @@ pub struct Memory {
     pub trimmed: BTreeSet<u64>,
     /// The messages that were unfinished after the previous record.
     unfinished: BTreeSet<(SubscriptionId, u64)>,
-    /// The time until which each acknowledged message must be remembered.
-    owed: BTreeMap<u64, Timestamp>,
+    /// The time until which each acknowledged message must be remembered, as long as its subscription exists.
+    owed: BTreeMap<(SubscriptionId, u64), Timestamp>,
 }
 
 impl Topic {
@@ -40,7 +40,7 @@ impl Model {
                 } else if item.state == State::Acked && before.contains(&(sub, at)) {
                     // A retention may count from the publish if the ack followed within a thousandth of it.
                     let until = applied.stamp.plus_ms(ms - ms.div_ceil(1_000));
-                    topic.memory.owed.insert(at, until);
+                    topic.memory.owed.insert((sub, at), until);
                 }
             }
             let config = &topic.config;
@@ -51,9 +51,11 @@ impl Model {
             if is_reset || (has_limit && memory.rule_ms == 0) {
                 memory.owed.clear();
             }
-            memory.owed.retain(|at, until| applied.stamp < *until && !topic.gone.contains(at));
+            memory.owed.retain(|(sub, at), until| {
+                self.subs.contains_key(sub) && applied.stamp < *until && !topic.gone.contains(at)
+            });
             let remembers = |at: &u64| applied.core.remembers(*id, Offset(*at));
-            for at in memory.owed.keys() {
+            for (_, at) in memory.owed.keys() {
                 assert!(remembers(at), "{at} of {id:?} is forgotten early");
                 let (topic, body) = topic.messages[*at as usize].body;
                 assert!(

@@ -64,6 +64,18 @@ struct Part {
 }
 
 impl SortStep {
+    /// Returns a step for one subscription, in which no filter needs the headers of dead letters.
+    fn unshared(leader: Part, wanted: Vec<(Offset, (TopicId, Offset))>) -> Self {
+        Self {
+            leader,
+            followers: Vec::new(),
+            wanted,
+            pushed: 0,
+            dead_letters: BTreeMap::new(),
+            cost: 0,
+        }
+    }
+
     /// Returns the locations of the bodies that have not been pushed yet. The step may end before the last of them.
     pub fn bodies(&self) -> impl Iterator<Item = (TopicId, Offset)> {
         self.wanted[self.pushed..].iter().map(|(_, body)| *body)
@@ -224,6 +236,9 @@ impl Queue {
     pub fn sort_step(&mut self) -> Option<SortStep> {
         let id = self.next_leader()?;
         let sub = self.subscriptions.get(&id)?;
+        if self.lacks_keys_of_handlers(sub) {
+            return self.handler_step(sub);
+        }
         let level = self.rule_level();
         let end = self.topics.get(&sub.topic)?.next;
         let unsorted =
@@ -271,6 +286,21 @@ impl Queue {
         })
     }
 
+    /// Returns a step that reads the keys of cancelled handlers. Every delivery may wait for those, so they come first.
+    fn handler_step(&self, sub: &Subscription) -> Option<SortStep> {
+        let leader =
+            Part { needs_every_lane: true, ..Part::new(sub, 0..u64::MAX, self.rule_level())? };
+        let offsets = sub.handlers_without_key().take(SORT_STEP_MAX).map(Offset);
+        Some(SortStep::unshared(
+            leader,
+            offsets.map(|at| (at, self.body_of(sub.topic, at))).collect(),
+        ))
+    }
+
+    fn lacks_keys_of_handlers(&self, sub: &Subscription) -> bool {
+        self.has_level(Level::Successors) && sub.handlers_without_key().next().is_some()
+    }
+
     /// Returns a step that reads the tasks of dead letters, which have died before their subscription knew its tasks.
     fn dead_sort_step(&self, sub: &Subscription) -> Option<SortStep> {
         let from = sub.tasks()?.stored().dead_sorted_to;
@@ -281,14 +311,7 @@ impl Queue {
         };
         let letters = sub.dead.range(from..).take(SORT_STEP_MAX);
         let wanted = letters.map(|(offset, at)| (Offset(offset), self.body_of(at.0, at.1)));
-        Some(SortStep {
-            leader,
-            followers: Vec::new(),
-            wanted: wanted.collect(),
-            pushed: 0,
-            dead_letters: BTreeMap::new(),
-            cost: 0,
-        })
+        Some(SortStep::unshared(leader, wanted.collect()))
     }
 
     /// Returns a step that reads messages for a task index. No delivery waits for those, so they come last.
@@ -296,14 +319,7 @@ impl Queue {
         let (wanted, jobs) = self.jobs_to_index(sub)?;
         let leader =
             Part { indexed: Some(jobs), ..Part::new(sub, 0..u64::MAX, self.rule_level())? };
-        Some(SortStep {
-            leader,
-            followers: Vec::new(),
-            wanted,
-            pushed: 0,
-            dead_letters: BTreeMap::new(),
-            cost: 0,
-        })
+        Some(SortStep::unshared(leader, wanted))
     }
 
     /// Returns the subscription for which the next step is chosen. After each turn, the one that is furthest behind on
@@ -340,6 +356,7 @@ impl Queue {
         both.is_some_and(|(sub, topic)| {
             !sub.is_held()
                 && (sub.has_unsorted(topic)
+                    || self.lacks_keys_of_handlers(sub)
                     || sub.first_unsorted_dead().is_some()
                     || self.topic_to_index(sub).is_some())
         })

@@ -141,6 +141,8 @@ impl Queue {
         {
             sorting.generation = now;
         }
+        // A limit per key needs the keys of cancelled handlers, even if the lanes stay as they are.
+        self.scheduler.to_sort.insert(id);
         if wants_tasks {
             self.begin_tasks(id, now);
         }

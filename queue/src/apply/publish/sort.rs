@@ -15,7 +15,7 @@ use crate::effect::Effect;
 use crate::level::Level;
 use crate::limits::{SORT_COST_MAX, TESTED_IN_PUBLISH_MAX};
 use crate::queue::{Queue, RecordMeta};
-use crate::record::{LaneId, SortedMessage, Verdict};
+use crate::record::{KeyHash, LaneId, SortedMessage, Verdict};
 use crate::rules::messages::lanes::LaneRule;
 use crate::state::dirty;
 use crate::state::offsets::span::Span;
@@ -131,6 +131,7 @@ impl Queue {
             return;
         }
         let frontier = sub.frontier().unwrap_or_default();
+        self.note_keys_of_handlers(id, messages);
         for (index, message) in messages.iter().enumerate() {
             let task = tasks.get(index).copied().unwrap_or_default();
             let span = |count| Span::new(message.offset.0, count);
@@ -159,6 +160,25 @@ impl Queue {
             && sub.retries.next_in(frontier, end).is_some()
         {
             sub.dispatch.reset_scan_hints();
+        }
+    }
+
+    /// Lets the cancelled handlers among these messages count against the limits of their own keys only. One whose body
+    /// is gone counts as having no key.
+    fn note_keys_of_handlers(&mut self, id: SubscriptionId, messages: &[SortedMessage]) {
+        if self.has_level(Level::Successors)
+            && let Some(sub) = self.subscriptions.get_mut(&id)
+            && sub.rules.max_in_flight_per_key.is_some()
+            && !sub.stopping.is_empty()
+        {
+            for message in messages {
+                let key = match message.verdict {
+                    Verdict::Read { lane, .. } => lane.key,
+                    Verdict::Unreadable { .. } => KeyHash::NONE,
+                    Verdict::Tested { .. } => continue,
+                };
+                sub.stopping.note_key(message.offset.0, key);
+            }
         }
     }
 

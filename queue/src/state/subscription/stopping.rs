@@ -48,7 +48,8 @@ struct Handler {
     lease_ms: u64,
     until: Timestamp,
     latest: Timestamp,
-    /// These two are `None` if the lanes did not have them. The handler then counts for every task or key.
+    /// These two are `None` if the lanes did not have them. The handler then counts for every task or key. From
+    /// `Level::Successors` on, the sorter finds the key if a limit per key needs it.
     task: Option<TaskId>,
     key: Option<KeyHash>,
     coalesce_key: Option<KeyDigest>,
@@ -67,6 +68,14 @@ impl StoppingHandlers {
             };
         }
         self.forget_stopped(now);
+    }
+
+    /// Notes the key of a message, in case a handler runs it whose key is unknown.
+    pub fn note_key(&mut self, offset: u64, key: KeyHash) {
+        if let Some(handler) = self.handlers.get_mut(&offset).filter(|it| it.key.is_none()) {
+            handler.key = Some(key);
+            self.is_changed = true;
+        }
     }
 
     /// Begins a dispatch pass. Returns whether the last one may have passed over messages for a handler.
@@ -172,6 +181,14 @@ impl Subscription {
         let all = self.stopping.running(now);
         all.filter(|it| it.key.is_none_or(|own| own == key)).count() as u32
             + self.unsorted_runs() as u32
+    }
+
+    /// Returns the finished messages of the handlers that count against the limit of every key, because their own is
+    /// unknown. The sorter meets unfinished ones anyway.
+    pub fn handlers_without_key(&self) -> impl Iterator<Item = u64> {
+        let is_limited = self.rules.max_in_flight_per_key.is_some();
+        let all = self.stopping.handlers.iter().take_while(move |_| is_limited);
+        all.filter(|(at, it)| it.key.is_none() && self.is_finished(**at)).map(|(at, _)| *at)
     }
 
     /// Returns how many more of a task's jobs may run at once. Not for `apply`.

@@ -90,6 +90,40 @@ fn a_cancelled_job_counts_until_it_stops_or_its_lease_ends() {
 }
 
 #[test]
+fn a_cancelled_job_counts_only_for_its_own_key_under_a_later_limit() {
+    for (level, others) in [(Level::Holds, vec![]), (Level::Successors, vec![2])] {
+        for earlier in [rules(), rules().fair(true)] {
+            let mut shop = Shop::on(Rig::at(level), rules());
+            shop.register("w", 16, &[("a", TaskRules::new())]);
+            shop.send("a:k a:k a:other");
+            assert_eq!(shop.take(1), [0]);
+            let lease = shop.cancel(0);
+            shop.update(SubscriptionPatch::default(), earlier.priorities(true));
+            shop.update(SubscriptionPatch::default(), rules().max_in_flight_per_key(1));
+            assert_eq!(shop.take(3), others);
+            shop.stop(lease);
+            assert!(shop.take(3).contains(&1));
+        }
+    }
+}
+
+#[test]
+fn a_cancelled_job_whose_body_is_gone_holds_back_no_key() {
+    let mut shop = Shop::with(rules(), &["a"]);
+    shop.send("a:k");
+    assert_eq!(shop.take(1), [0]);
+    shop.rig.apply(&Record::TopicPurge { topic: shop.topic });
+    let update = Record::SubscriptionUpdate { subscription: shop.sub, patch: Default::default() };
+    let limit = Rules::Subscription(rules().max_in_flight_per_key(1));
+    shop.rig.apply(&update.with_rules(limit).unwrap());
+    let mut step = shop.rig.queue.sort_step().unwrap();
+    step.push(None);
+    shop.rig.apply(&step.finish_first());
+    shop.send("a:other");
+    assert_eq!((shop.take(1), shop.rig.view(shop.sub).dead), (vec![1], 0));
+}
+
+#[test]
 fn a_cancelled_job_keeps_its_place_after_a_refused_save() {
     for mut shop in limited_shops() {
         shop.send("a:k a:k");

@@ -22,7 +22,9 @@ pub enum Level {
     Failures = 6,
     /// The rules of data format 13: a job's wait counts towards its `outage_max` while its task is held.
     Holds = 7,
-    /// The rules of data format 14: a job that succeeds replaces the older debounced jobs of its key.
+    /// The rules of data format 14: a job that succeeds replaces the older debounced jobs of its key. A confirmed purge
+    /// checks its count when it is applied, a topic forgets the finished messages of a deleted subscription, and a
+    /// limit per key finds the keys of cancelled handlers.
     Successors = 8,
 }
 

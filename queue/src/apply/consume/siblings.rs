@@ -8,7 +8,8 @@
 //!    comes. If each newer job went to the back of the line instead, a backlog would postpone the
 //!    run for ever.
 //! 4. A job that succeeds replaces the older siblings that have failed, and those that were due
-//!    when it started. Its other older siblings, such as dead ones, lose their saved values.
+//!    when it started. From `Level::Successors` on, it also replaces the older debounced ones that
+//!    have not started. Its other older siblings, such as dead ones, lose their saved values.
 //!
 //! A copy of a job, such as a resent dead letter, counts as having been sent when its original was.
 //! It merges only by rule 4. A replayed job is not replaced before it has run again, even if it is
@@ -167,7 +168,12 @@ impl Queue {
             {
                 sub.discard_outdated_values(job.key, rank.sent_as);
             }
-            if sub.siblings.of_key(job.key, 0).next().is_some() {
+            let follows_debounce =
+                |topic: &Topic| topic.coalesced.debounced.has_below(job.key, rank.offset);
+            if sub.siblings.of_key(job.key, 0).next().is_some()
+                || cause == Cause::Acked
+                    && self.topics.get(&sub.topic).is_some_and(follows_debounce)
+            {
                 self.applying.sibling_events.push_back(match cause {
                     Cause::Acked => SiblingEvent::Acked(id, rank, job),
                     _ => SiblingEvent::Left(id, job),
@@ -342,6 +348,11 @@ impl Queue {
                 |at: &u64| topic.is_outdated_by(*at, new) && sub.leases.get(*at).is_none();
             older.extend(after.filter(is_stale));
         }
+        // A debounced job has no time of its own to keep. It would only undo this one's work.
+        let debounced = topic.coalesced.debounced.offsets_below(job.key, new).take(COMPARED_MAX);
+        older.extend(debounced.filter(|old| {
+            sub.is_untried(*old, topic) && has_same_place(*old) && !topic.is_outdated_by(new, *old)
+        }));
         for old in older {
             self.replace_sibling(id, old, new);
         }
@@ -382,6 +393,9 @@ impl Queue {
     fn replace_sibling(&mut self, id: SubscriptionId, old: u64, new: u64) {
         if let Some(sub) = self.subscriptions.get_mut(&id) {
             sub.siblings.note_replacement(old, new);
+            if let Some(topic) = self.topics.get_mut(&sub.topic) {
+                topic.coalesced.note_replacement(old, new);
+            }
         }
         self.skip_message(id, old, Cause::Replaced);
         if let Some(topic) = self.subscriptions.get(&id).map(|sub| sub.topic) {

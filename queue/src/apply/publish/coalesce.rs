@@ -301,6 +301,7 @@ impl Queue {
             && let Some(terms) = topic.coalesced.get(old)
         {
             topic.coalesced.set_previous(new, terms.previous);
+            topic.coalesced.debounced.remove(terms.key, old);
         }
         self.end_delayed(id, old, Cause::Replaced);
         self.note_replacement(id, None, old, new, due);

@@ -233,6 +233,16 @@ impl Subscription {
         job.is_some_and(|job| job.may_merge && !job.has_started)
     }
 
+    /// Returns whether a job waits for its first run, and no operator has replayed, returned or rescheduled it.
+    pub fn is_untried(&self, offset: u64, topic: &Topic) -> bool {
+        if self.siblings.contains(offset) {
+            return self.is_unstarted_sibling(offset);
+        }
+        // A replay lists only the jobs that are still delayed.
+        let may_be_replayed = self.delivery_base > 0 && !topic.delays.contains(offset);
+        self.awaits_first_delivery(offset) && !may_be_replayed
+    }
+
     /// Returns whether a message is sorted, waits for a lease, and has reached its due time.
     pub fn is_due(&self, offset: u64, topic: &Topic, now: Timestamp) -> bool {
         let is_waiting = !self.is_finished(offset) && self.leases.get(offset).is_none();

@@ -1,6 +1,6 @@
 //! The facts that a topic keeps about each stored message with a coalesce key, so that `apply` needs no body.
 //!
-//! Empty below `Level::Tasks`. Invariant: each entry of `tails` has a row.
+//! Empty below `Level::Tasks`. Invariant: each entry of `tails` and of `debounced` has a row.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -25,6 +25,9 @@ pub struct Coalesced {
     pub(super) rows: OffsetTable<Terms>,
     /// The last message of each ordering key, if it has a coalesce key.
     pub(super) tails: OffsetsByKey,
+    /// The debounced messages of each coalesce key that a later success may replace. It has none that was stored below
+    /// `Level::Successors`, was replaced for the whole topic, or stands for a send without a debounce.
+    pub debounced: OffsetsByKey,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,11 +80,12 @@ pub struct OffsetsByKey {
 }
 
 impl Coalesced {
-    /// Creates the topic's tables 20 and 21.
+    /// Creates the topic's tables 20, 21 and 23.
     pub fn new(owner: Owner, store: &Store) -> Self {
         Self {
             rows: OffsetTable::new(TableId(owner, 20), store),
             tails: OffsetsByKey::new(TableId(owner, 21), store),
+            debounced: OffsetsByKey::new(TableId(owner, 23), store),
         }
     }
 
@@ -119,6 +123,16 @@ impl Coalesced {
         }
     }
 
+    /// Notes that `new` stands for `old` in some subscription, and so must keep any time that `old` had to keep.
+    pub fn note_replacement(&mut self, old: u64, new: u64) {
+        if !self.debounced.table.is_empty()
+            && let Some(Terms { key, .. }) = self.get(new)
+            && !self.debounced.table.contains(key.with(old))
+        {
+            self.debounced.remove(key, new);
+        }
+    }
+
     pub fn set_due(&mut self, offset: u64, due: Timestamp) {
         self.rows.table.edit(offset, |it| it.due = due);
     }
@@ -139,8 +153,12 @@ impl Coalesced {
         let bounds = self.offsets().bounds();
         if offsets.start <= bounds.start && bounds.end <= offsets.end {
             self.end_all_stretches();
-        } else if self.has_stretches() {
+            self.debounced.table.clear();
+        } else if self.has_stretches() || !self.debounced.table.is_empty() {
             for (offset, terms) in self.rows.range(offsets.clone()) {
+                if terms.origin == Origin::Debounced {
+                    self.debounced.remove(terms.key, offset);
+                }
                 if let Some(key) = terms.ordering_key {
                     self.tails.remove(key, offset);
                 }
@@ -208,6 +226,13 @@ impl Coalesced {
                 "the last message of an ordering key has a row"
             );
         }
+        for (key, offset) in self.debounced.entries() {
+            let terms = self.get(offset);
+            assert!(
+                terms.is_some_and(|it| it.key == key && it.origin == Origin::Debounced),
+                "a debounced message has a row"
+            );
+        }
     }
 }
 
@@ -227,6 +252,9 @@ impl Topic {
             self.coalesced.rows.insert(offset, Terms { version, ..terms });
             if let Some(key) = terms.ordering_key {
                 self.coalesced.tails.insert(key, offset);
+            }
+            if level >= Level::Successors && terms.origin == Origin::Debounced {
+                self.coalesced.debounced.insert(terms.key, offset);
             }
         }
     }
@@ -313,6 +341,18 @@ impl OffsetsByKey {
     /// Returns the offsets of a key from `from` on, in order.
     pub fn offsets(&self, key: KeyDigest, from: u64) -> impl Iterator<Item = u64> {
         self.table.keys(key.starting_at(from)).map(offset_of)
+    }
+
+    /// Returns the offsets of a key below `end`, highest first.
+    pub fn offsets_below(&self, key: KeyDigest, end: u64) -> impl Iterator<Item = u64> {
+        let last_below =
+            move |end: u64| self.table.last_in(key.with(0)..key.with(end)).map(offset_of);
+        std::iter::successors(last_below(end), move |at| last_below(*at))
+    }
+
+    /// Returns whether a key has an offset below `end`.
+    pub fn has_below(&self, key: KeyDigest, end: u64) -> bool {
+        !self.table.is_empty() && self.offsets(key, 0).next().is_some_and(|first| first < end)
     }
 
     pub fn entries(&self) -> impl Iterator<Item = (KeyDigest, u64)> {

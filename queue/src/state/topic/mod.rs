@@ -144,7 +144,7 @@ pub struct Topic {
     usage: Mutex<UsageCache>,
 }
 
-owns_tables!(Topic: delays.by_offset.table, delays.by_due, delays.ended.table, dead_letters.rows.table, dead_letters.sources, dead_letters.unseen.table, dead_letters.lineages, returned.sizes, overrides, expirations, aliases, claims.rows, claims.outbox.offsets, claims.outbox.slots, claims.outbox.counts, coalesced.rows.table, coalesced.tails.table, schedules.rows, schedules.messages, by_task.blocks, by_task.blocks_by_label, by_task.unindexed);
+owns_tables!(Topic: delays.by_offset.table, delays.by_due, delays.ended.table, dead_letters.rows.table, dead_letters.sources, dead_letters.unseen.table, dead_letters.lineages, returned.sizes, overrides, expirations, aliases, claims.rows, claims.outbox.offsets, claims.outbox.slots, claims.outbox.counts, coalesced.rows.table, coalesced.tails.table, coalesced.debounced.table, schedules.rows, schedules.messages, by_task.blocks, by_task.blocks_by_label, by_task.unindexed);
 
 /// The size of a dead letter or a redriven message, which counts as much as the body that it refers to.
 #[derive(Copy, Clone, Debug, Default)]

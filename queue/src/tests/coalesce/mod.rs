@@ -2,6 +2,7 @@
 
 mod content;
 mod copies;
+mod drafts;
 mod promises;
 mod siblings;
 

@@ -247,8 +247,11 @@ impl History {
         if is_success {
             let older = account.starts.range(..offset).map(|(at, _)| *at);
             account.outdated.extend(older.filter(|at| has_key(&jobs[*at as usize])));
-            account.debts.retain(|debt| {
-                !(debt.has_run && has_key(&debt.sent) && debt.sent.due().0 <= last_start)
+            account.debts.retain(|Debt { sent, has_run }| {
+                let is_older_debounce = sent.wishes.delay_ms.is_none()
+                    && sent.position < offset
+                    && sent.is_placed_at(offset, jobs, rules);
+                !(is_older_debounce || *has_run && has_key(sent) && sent.due().0 <= last_start)
             });
         } else if self.rig.queue.is_dead_lettered(*sub, lease.offset) {
             // Only a send from before the first attempt has had all of them.

@@ -27,6 +27,10 @@ impl Checker {
         require!(SendOrder, new.original >= old.original, "{}", text());
         // Excuse: newer success.
         if new.succeeded_at == Some(self.now) {
+            // A debounced job need not wait for its time.
+            if old.options.debounce_ms.is_some() {
+                self.jobs[no].owed.clear();
+            }
             return Ok(());
         }
         require!(

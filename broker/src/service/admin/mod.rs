@@ -22,6 +22,7 @@ mod members;
 mod messages;
 mod push;
 pub mod queues;
+mod schedules;
 pub mod session;
 pub(super) mod subscriptions;
 mod task_status;
@@ -271,15 +272,7 @@ impl Started {
                 new.start = subscriptions::resolve_time(context, &new.at.topic, new.start).await?;
             }
         }
-        if let Kind::Mutation(Mutation::Declare(declare)) = &command.kind {
-            for part in &declare.parts {
-                if let Some(update) = &part.update {
-                    let mut properties = match_mutation!(update, it => it.properties());
-                    properties.detail.get_or_insert_default()["declared"] = true.into();
-                    self.authorize(context, caller, properties, false).await?;
-                }
-            }
-        }
+        self.authorize_declared(context, caller, &command).await?;
         if command.is_preview && !has_preview {
             let text = "only a request that updates, removes or cancels something can be previewed; send this one directly";
             return Err(WireError::new(ErrorCode::Malformed, text).into());
@@ -302,7 +295,10 @@ impl Started {
                 if matches!(task, Task::TransferLeader(_) | Task::RemoveMember(_)) {
                     self.handover_delay = Some(context.cluster.admin()?.delay_handover());
                 }
-                Ok(Box::pin(tasks::run(context, caller, task, command.is_preview)).await?)
+                let (logged, reply) =
+                    Box::pin(tasks::run(context, caller, task, command.is_preview)).await?;
+                self.authorize_declared(context, caller, &logged).await?;
+                Ok((logged, reply))
             }
             Kind::Query(Query::ShowStatus(_)) => {
                 let status = Box::pin(status(context, caller)).await?;
@@ -310,6 +306,25 @@ impl Started {
             }
             _ => Ok((command, None)),
         }
+    }
+
+    /// Authorizes each update of a declaration as a command of its own.
+    async fn authorize_declared(
+        &mut self,
+        context: &Context,
+        caller: &Caller,
+        command: &Command,
+    ) -> Result<(), ServiceError> {
+        if let Kind::Mutation(Mutation::Declare(declare)) = &command.kind {
+            for part in &declare.parts {
+                if let Some(update) = &part.update {
+                    let mut properties = match_mutation!(update, it => it.properties());
+                    properties.detail.get_or_insert_default()["declared"] = true.into();
+                    self.authorize(context, caller, properties, false).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Checks the caller's rights, and begins an entry in the audit log if one is due.

@@ -4,6 +4,8 @@
 //! is paused only by a worker that runs its task, and only if such a worker has declared it before. Any other keeps firing.
 //!
 //! The pause is stored as one that the code has made. `merge` therefore ends it at the next declaration of the schedule.
+//!
+//! A schedule that a topic file has named is never a leftover. See `admin/schedules.rs`.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +20,7 @@ use crate::service::access::auth::Action;
 use crate::service::admin;
 use crate::service::admin::command::{Declare, Mutation};
 use crate::service::ask::stopped;
-use crate::shard::admin::declared::values::{PAUSED, RUNNING, STOPPED, TIMING};
+use crate::shard::admin::declared::values::{IN_TOPIC_FILE, PAUSED, RUNNING, STOPPED, TIMING};
 use crate::shard::admin::declared::{DeclaredPart, observe};
 
 /// The number of schedules that one response reports as left over.
@@ -52,7 +54,9 @@ impl Run<'_> {
         let found = self.context.shard.inspect(move |shard| {
             let now = shard.now();
             let queue = shard.engine();
-            let omitted = queue.declared_schedules().filter(|(name, _)| !stated.contains(*name));
+            let omitted = queue.declared_schedules().filter(|(name, declared)| {
+                !stated.contains(*name) && !declared.settings.contains_key(IN_TOPIC_FILE)
+            });
             let omitted = omitted.filter_map(|(name, declared)| {
                 let topic = queue.schedule_topic(name)?;
                 let task = declared.settings.get(OWN_TASK).and_then(|it| it.stated.as_deref());
@@ -107,6 +111,9 @@ impl Run<'_> {
         let Ok(Some(seen)) = found.await else {
             return false;
         };
+        if seen.declared.settings.contains_key(IN_TOPIC_FILE) {
+            return false;
+        }
         let mut declared = seen.declared.clone();
         let Some(setting) = declared.settings.get_mut(PAUSED) else {
             return false;

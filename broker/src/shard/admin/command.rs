@@ -224,6 +224,7 @@ commands! { $
         PurgeFinished -> FinishedPurged, in Call;
         /// Counts what `of` selects, for a limited time, and removes nothing.
         CountFinished { of: PurgeFinished } -> FinishedPurged;
+        AdoptSchedule -> ScheduleAdopted, in Call;
         ListKeys -> KeyList, in Call;
         CountMatches -> MatchCount, in Call;
         CountTasks -> TaskCounts, in Call;

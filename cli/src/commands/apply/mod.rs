@@ -3,6 +3,7 @@
 //! It reads the file and the broker, plans every step, and refuses the plan if it can tell that a step would fail. Only
 //! then does it change anything. Each step is atomic, but the plan is not: after a failure, another run does the rest.
 
+mod adopt;
 mod cautions;
 mod order;
 mod origins;
@@ -104,6 +105,7 @@ async fn apply(
     count_messages(&mut plan.steps, client, args, format).await?;
     plan.warnings.iter().for_each(|text| output::warn(format, text));
     if args.confirm.is_dry_run() {
+        adopt::schedules(file, &live, client, report::Run::Dry, format).await?;
         report::diff(&plan, format)?;
         return report::summary(&plan, report::Run::Dry, format);
     }
@@ -118,6 +120,7 @@ async fn apply(
         confirm::ask(&format!("Apply {all}, {losing} of them destructive?")).await?;
     }
     execute(&plan, file, client, format).await?;
+    adopt::schedules(file, &live, client, report::Run::Applied, format).await?;
     printed.and_then(|()| report::summary(&plan, report::Run::Applied, format))
 }
 

@@ -81,6 +81,7 @@ methods! {
         53 => ListSchedules -> SchedulePage, idempotent: true;
         54 => RunSchedule -> ScheduleDetails, idempotent: false;
         55 => DeleteSchedule -> ScheduleDeleted, idempotent: false;
+        56 => AdoptSchedule -> ScheduleAdopted, idempotent: true;
         60 => BeginBackup -> BackupPlan, idempotent: true;
         61 => ReadBackup -> BackupBytes, idempotent: true;
         62 => EndBackup -> BackupEnded, idempotent: true;

@@ -91,10 +91,10 @@ pub use self::system::token::{
     TokenPage,
 };
 pub use self::tasks::schedule::{
-    CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap, RUN_NOW_HEADER,
-    RunSchedule, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleDeleted, ScheduleDetails,
-    ScheduleName, SchedulePage, ScheduleSettings, ScheduledJob, ScheduledJobState,
-    ScheduledMessage, ShowSchedule, UpdateSchedule,
+    AdoptSchedule, CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap,
+    RUN_NOW_HEADER, RunSchedule, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleAdopted,
+    ScheduleDeleted, ScheduleDetails, ScheduleName, SchedulePage, ScheduleSettings, ScheduledJob,
+    ScheduledJobState, ScheduledMessage, ShowSchedule, UpdateSchedule,
 };
 pub use self::tasks::task_counts::{
     CountTasks, TaskCount, TaskCounter, TaskCounts, task_among, task_headers, task_in, task_of,

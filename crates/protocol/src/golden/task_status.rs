@@ -99,5 +99,7 @@ fn the_calls_about_tasks_have_these_bytes() {
     listing.bytes("MessageLocation", &MessageLocation { topic: Some(t()), subscriptions: vec![s()], offset: Offset(5) }.encode());
     let filter = crate::settings::filter::Filter::new(["a"]).unwrap();
     listing.bytes("CountTasks(filter)", &CountTasks { filter, ..Default::default() }.encode());
+    listing.bytes("AdoptSchedule", &AdoptSchedule { name: a(), topic: t(), dry_run: true }.encode());
+    listing.bytes("ScheduleAdopted", &ScheduleAdopted { resumed: true }.encode());
     listing.assert_matches(include_str!("task_status.txt"));
 }

@@ -87,6 +87,7 @@ fn protocol_2_has_these_bytes() {
         RetirePushSecret(RetirePushSecret { topic: "t".into(), subscription: "s".into() });
         elsewhere: PreviewConfigure DryRun CreateTogether PurgeFinished ShowLogSpace ListProblems CountTasks ListTasks ControlTask
             ListWorkers ListRunning FindDeadLettersWithIds ShowMessageId Replay ListFinishedJobs TestAlerts LocateMessage ListParts
+            AdoptSchedule
     );
     let member = || MemberView {
         id: "i".into(), address: "a".into(), peer_address: "p".into(), role: "r".into(), lag: 11, silent_ms: Some(12),

@@ -161,7 +161,7 @@ fn calls() -> Vec<(Call, Allowed)> {
         ; except
         // These are in `numbered_calls`.
         ShowLogSpace ListTasks ListWorkers ListRunning ControlTask FindDeadLettersWithIds ShowMessageId LocateMessage Replay
-        TestAlerts PurgeFinished ListFinishedJobs
+        TestAlerts PurgeFinished ListFinishedJobs AdoptSchedule
         // These have no sample here.
         PreviewConfigure DryRun CreateTogether ListProblems CountTasks ListParts
     );
@@ -216,6 +216,7 @@ fn numbered_calls() -> Vec<(WireRequest, Allowed)> {
     calls.push((of(&millpond_protocol::call::TestAlerts {}), ADMIN_ALL));
     let purge = millpond_protocol::call::PurgeFinished::new(&t(), &s(), &[millpond_protocol::call::MessageOutcome::Acked]);
     calls.push((of(&purge), ADMIN));
+    calls.push((of(&millpond_protocol::call::AdoptSchedule { name: s(), topic: t(), dry_run: false }), ADMIN));
     let finished = ListFinished { topic: t(), subscription: s(), ..any() };
     calls.push((of(&millpond_protocol::call::ListFinishedJobs::new(finished, "a")), BROWSE));
     calls

@@ -15,7 +15,7 @@ use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 use millpond_queue::{DeclarationState, Declared, DeclaredObject, DeclaredRecord, Queue, Record};
 use millpond_wal::storage::Storage;
 
-use self::values::Current;
+use self::values::{Current, IN_TOPIC_FILE};
 use super::command::{Declare, Mutation, Target};
 use super::properties::properties;
 use super::{Operator, Plan, Planned, schedules, subscriptions};
@@ -122,7 +122,8 @@ pub fn observe(queue: &Queue, name: &Name, now: Timestamp) -> Option<Observed> {
 
 /// Returns a row `schedules.NAME` for each schedule of a topic that code declares.
 pub(super) fn report_schedules(queue: &Queue, topic: &str) -> Vec<call::DeclaredSetting> {
-    let names = queue.declared_schedules().map(|(name, _)| name);
+    let is_in_code = |it: &Declared| it.settings.keys().any(|name| name != IN_TOPIC_FILE);
+    let names = queue.declared_schedules().filter(|(_, it)| is_in_code(it)).map(|(name, _)| name);
     let own = names.filter(|name| queue.schedule_topic(name) == Some(topic));
     let row = |name| {
         let mut row = call::DeclaredSetting::default();

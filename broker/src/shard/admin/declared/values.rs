@@ -32,6 +32,9 @@ pub const RUNNING: &str = r#"{"paused":false}"#;
 /// The value of [`PAUSED`] for one that does not.
 pub const STOPPED: &str = r#"{"paused":true}"#;
 
+/// An entry among a schedule's declared settings, which says that a topic file has named the schedule.
+pub const IN_TOPIC_FILE: &str = "in_topic_file";
+
 /// The settings that an object has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Current {

@@ -291,6 +291,26 @@ tagged! {
 }
 
 tagged! {
+    /// States that a topic file names a schedule, so that it is never paused for having left an application's code. Such a
+    /// pause ends.
+    pub struct AdoptSchedule {
+        1 => name: String,
+        2 => topic: String,
+        /// Changes nothing.
+        3 => dry_run: bool,
+    }
+}
+
+tagged! {
+    /// The reply to [`AdoptSchedule`].
+    #[non_exhaustive]
+    pub struct ScheduleAdopted {
+        /// Whether the call resumes the schedule.
+        1 => resumed: bool,
+    }
+}
+
+tagged! {
     /// Lists one page of schedules.
     pub struct ListSchedules {
         /// Only the schedules of this topic.

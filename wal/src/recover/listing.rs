@@ -157,7 +157,8 @@ fn are_sources_intact<S: Storage>(
     Ok(true)
 }
 
-fn last_footer<S: Storage>(storage: &S, name: &str) -> Option<Footer> {
+/// Returns the footer that a file ends with, if it does.
+pub(crate) fn last_footer<S: Storage>(storage: &S, name: &str) -> Option<Footer> {
     let file = storage.open_read(name).ok()?;
     let bytes = file.len().ok()?;
     let mut block = [0; BLOCK_BYTES];

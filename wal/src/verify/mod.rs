@@ -24,7 +24,7 @@ use crate::manifest::{
 use crate::options::Options;
 use crate::read::catalog::{Body, SealedBody, Segment};
 use crate::recover::classify::{self, Classified};
-use crate::recover::listing::DirListing;
+use crate::recover::listing::{DirListing, last_footer};
 use crate::recover::scan::OnReadError;
 use crate::recover::{RecoveryReport, choose_snapshot};
 use crate::snapshot::{Snapshot, SnapshotDefect, defects};
@@ -267,7 +267,11 @@ fn verify_length<S: Storage>(
     segment: &Segment<S::File>,
     report: &mut VerifyReport,
 ) -> Result<(), OpenError> {
+    let ends_with_footer =
+        || last_footer(storage, &segment.name).is_some_and(|it| it.uuid == segment.uuid);
     let expected = match state.segments.get(&segment.id).map(|named| named.end) {
+        // A seal shortens the file before the manifest records it.
+        Some(SegmentEnd::Open { .. }) if ends_with_footer() => return Ok(()),
         Some(SegmentEnd::Open { file_bytes } | SegmentEnd::Sealed { file_bytes, .. }) => file_bytes,
         Some(SegmentEnd::Cut(_)) | None => return Ok(()),
     };

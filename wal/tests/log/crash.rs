@@ -1,14 +1,15 @@
 //! Randomized crash tests. The machine fails repeatedly at arbitrary writes, including during recovery.
 //!
 //! Acknowledged entries must survive byte for byte, an entry that was once recovered must stay, and an entry that was
-//! once gone must never reappear.
+//! once gone must never reappear. Verification must find nothing but torn writes.
 
 use std::collections::BTreeMap;
 
 use millpond_wal::sim::{Call, Failure, Fault, SimStorage};
 use millpond_wal::storage::Storage;
 use millpond_wal::{
-    ChunkId, DurableIndexJob, Log, LogError, LogIndex, Pace, ReadError, RecordId, ReplayEnd,
+    ChunkId, DurableIndexJob, FindingKind, Log, LogError, LogIndex, Pace, ReadError, RecordId,
+    ReplayEnd, is_unused, verify,
 };
 
 use crate::support::{Replayed, cover, keep, reopen, row, stamp_of};
@@ -74,6 +75,7 @@ fn run_seed(seed: u64, runs: usize) {
         } else {
             world.storage.restart();
         }
+        world.expect_no_corruption(seed, run);
     }
     // Finish with one startup that does not crash.
     world.failing = false;
@@ -171,6 +173,17 @@ impl World {
             self.expected.insert(*place, body.clone());
         }
         self.in_doubt.clear();
+    }
+
+    fn expect_no_corruption(&self, seed: u64, run: usize) {
+        if is_unused(&self.storage).unwrap() {
+            return;
+        }
+        let mut findings = verify(&self.storage).unwrap().findings;
+        findings.retain(|it| {
+            !matches!(it.what, FindingKind::Torn { .. } | FindingKind::TornRecord { .. })
+        });
+        assert_eq!(findings, [], "seed {seed} run {run}");
     }
 
     fn expect_all(&self, log: &Log<SimStorage>, seed: u64, run: usize) {

@@ -217,15 +217,8 @@ impl StartError {
     pub fn shard(data: &Path, error: OpenShardError) -> Self {
         match error {
             OpenShardError::Log(error) => Self::log(data, error),
-            OpenShardError::Start(Fatal::Log(LogError::DiskFull)) => {
-                Self::DiskFull { path: data.to_path_buf() }
-            }
-            OpenShardError::Start(Fatal::Log(LogError::Disk { what, file, source })) => {
-                Self::io(what, &data.join(file), source)
-            }
-            OpenShardError::Replay(LogError::Read(ReadError::NewerFormat { file, found })) => {
-                let known = millpond_wal::FORMAT;
-                Self::log(data, OpenError::NewerFormat { file, found, known })
+            OpenShardError::Replay(error) | OpenShardError::Start(Fatal::Log(error)) => {
+                Self::open_log(data, error)
             }
             OpenShardError::Restore { file, error: RestoreError::Format(found) } => {
                 Self::NewerVersion {
@@ -242,9 +235,33 @@ impl StartError {
             OpenShardError::Member(error) => {
                 Self::io("start the cluster member in", data, io::Error::other(error))
             }
-            corruption => {
+            corruption @ OpenShardError::Restore { .. } => {
                 Self::Damaged { path: data.to_path_buf(), problem: corruption.to_string() }
             }
+            // The snapshot has passed its checksums by then, so a page that cannot be read is the disk's fault.
+            OpenShardError::Start(error) | OpenShardError::Tables(error) => {
+                Self::io("recover", data, io::Error::other(error))
+            }
+        }
+    }
+
+    /// Converts a failure to read or write the log once it is open. A call that the disk has failed is no corruption.
+    fn open_log(data: &Path, error: LogError) -> Self {
+        match error {
+            LogError::DiskFull => Self::DiskFull { path: data.to_path_buf() },
+            LogError::Disk { what, file, source } => Self::io(what, &data.join(file), source),
+            LogError::Read(ReadError::Io { file, source }) => {
+                Self::io("read", &data.join(file), source)
+            }
+            LogError::Read(ReadError::NewerFormat { file, found }) => {
+                let known = millpond_wal::FORMAT;
+                Self::log(data, OpenError::NewerFormat { file, found, known })
+            }
+            LogError::ReadOnly { .. }
+            | LogError::Read(ReadError::Damaged(_) | ReadError::NotFound(_)) => {
+                Self::Damaged { path: data.to_path_buf(), problem: error.to_string() }
+            }
+            error => Self::io("recover", data, io::Error::other(error)),
         }
     }
 
@@ -311,7 +328,12 @@ impl std::fmt::Display for Listener {
 
 #[cfg(test)]
 mod tests {
+    use millpond_wal::Options;
+    use millpond_wal::sim::{Failure, Fault, SimStorage};
+
     use super::*;
+    use crate::host::clock::SystemClock;
+    use crate::shard::{Shard, ShardOptions};
 
     #[test]
     fn a_locked_directory_names_the_process_if_it_is_known() {
@@ -351,6 +373,28 @@ mod tests {
         let full = OpenShardError::Start(Fatal::Log(LogError::DiskFull));
         let error = StartError::shard(Path::new("/d"), full);
         assert!(matches!(error, StartError::DiskFull { .. }), "{error}");
+    }
+
+    #[test]
+    fn no_failed_read_or_write_of_a_start_is_reported_as_corruption() {
+        let open = |storage: &SimStorage| {
+            let log = Options { segment_bytes: 1 << 20, spare_segments: 0, ..Options::default() };
+            let options = ShardOptions { log, snapshot_every_bytes: u64::MAX };
+            Shard::open(storage.clone(), SystemClock::new(), None, options).map(drop)
+        };
+        for fault in [Fault::Io, Fault::NoSpace] {
+            let mut messages = Vec::new();
+            for skip in 0..100 {
+                let storage = SimStorage::new(skip);
+                open(&storage).unwrap();
+                storage.restart();
+                storage.plan(Failure { call: None, skip, fault });
+                let error = open(&storage).err();
+                messages.extend(error.map(|it| StartError::shard(Path::new("/d"), it).to_string()));
+            }
+            assert!(messages.len() > 5, "{messages:#?}");
+            assert!(!messages.concat().contains("corrupt"), "{messages:#?}");
+        }
     }
 
     #[test]

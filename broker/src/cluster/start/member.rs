@@ -57,8 +57,8 @@ pub(crate) fn prepare(
     shard: &mut Shard<Store, SystemClock>,
     socket: Option<UdpSocket>,
 ) -> io::Result<Option<(Recovered, UdpSocket)>> {
-    let recovered = Recovered::of(shard)
-        .map_err(|error| io::Error::other(MemberError::Corrupt(error.to_string())))?;
+    // `open_shard` has just read the same entries, so an error here is the disk's, and no sign of corruption.
+    let recovered = Recovered::of(shard).map_err(io::Error::other)?;
     let Some(recovered) = recovered else {
         check_not_a_member(config)?;
         return Ok(None);

@@ -10,6 +10,7 @@ import shutil
 import socket
 import ssl
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import requests
@@ -188,6 +189,33 @@ def test_a_leader_that_cannot_read_a_message_hands_over_and_is_repaired(cluster,
     (faults[leader] / "sector").hardlink_to(segment_with(leader, b"BAD-SECTOR"))
     assert set(receive(leader, "s", 5)) >= {"BAD-SECTOR", "x", "y"}
     wait_until(lambda: "replaced with an intact copy" in leader.log.read_text(), 90)
+
+
+def test_brief_read_errors_cost_no_member_a_copy_of_the_log(cluster, switch):
+    faults = {member: switch(member) for member in cluster.members}
+    cluster.start()
+    leader = cluster.leader()
+    follower = next(member for member in cluster.members if member is not leader)
+    send_around_a_bad_sector(leader)
+    leader.cli("subscription", "create", "t", "s", "--from", "earliest")
+    wait_until(lambda: any(b"BAD-SECTOR" in path.read_bytes() for path in (follower.data / "log").glob("seg-*")))
+    follower.kill()
+
+    def fail_during(member, action):
+        """Fails the reads of the sector from just before the action until the member has noticed."""
+        sector = faults[member] / "sector"
+        sector.hardlink_to(segment_with(member, b"BAD-SECTOR"))
+        with ThreadPoolExecutor() as pool:
+            done = pool.submit(action)
+            wait_until(lambda: "the disk has failed a read" in member.log.read_text())
+            sector.unlink()
+            return done.result()
+
+    fail_during(follower, follower.start)
+    assert sorted(fail_during(leader, lambda: receive(leader, "s", 5))) == ["1", "2", "BAD-SECTOR", "x", "y"]
+    wait_until_well(leader)
+    for member in cluster.members:
+        assert "corrupt" not in member.log.read_text()
 
 
 def test_a_page_that_the_kernel_cannot_supply_does_not_kill_the_broker(broker):

@@ -162,8 +162,15 @@ pub(crate) mod tests {
 
     /// Builds a log of small segments, with one entry per batch.
     pub fn log(batches: impl IntoIterator<Item = (TopicId, u32)>) -> Log<SimStorage> {
+        log_on(&SimStorage::new(1), batches)
+    }
+
+    pub fn log_on(
+        storage: &SimStorage,
+        batches: impl IntoIterator<Item = (TopicId, u32)>,
+    ) -> Log<SimStorage> {
         let options = Options { segment_bytes: 1 << 20, ..Options::default() };
-        let mut log = Log::open(SimStorage::new(1), options).unwrap().log;
+        let mut log = Log::open(storage.clone(), options).unwrap().log;
         log.replay(|_, _| Ok::<(), std::convert::Infallible>(())).unwrap();
         let mut next = std::collections::BTreeMap::new();
         for (topic, count) in batches {

@@ -2,7 +2,7 @@
 //!
 //! A disk may take seconds to give up on a bad sector. Requests for a remembered place therefore fail without touching
 //! the disk, and only [`Bodies::retry_failed_reads`] tries it again. A place is forgotten once it is readable or has been
-//! removed from the log.
+//! removed from the log. Only a failure that outlasts its retries starts a repair.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,12 +14,13 @@ use millpond_wal::{LogReader, ReadError, RecordId};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::retries::{RETRY_PAUSE, ReadRetries};
 use super::{Bodies, BodyError, read_log};
 
 /// The maximum number of places that are remembered. Each takes about 150 bytes. Reads of others go to the disk.
 const FAILURES_MAX: usize = 1_024;
-/// The pause after a read that has failed again.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The pause before a place is read again whose failure is known to be lasting.
+const LASTING_PAUSE: Duration = Duration::from_secs(2);
 
 /// The places in the log that the disk cannot read, in the order in which they will be retried. Clones share them.
 #[derive(Clone, Default)]
@@ -29,6 +30,7 @@ pub struct ReadFailures(watch::Sender<Vec<Failure>>);
 struct Failure {
     place: Place,
     cause: String,
+    retries: ReadRetries,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -40,9 +42,11 @@ pub(super) enum Place {
 impl ReadFailures {
     /// Remembers and logs a failure, unless it is known.
     pub(super) fn note(&self, place: Place, cause: &str) {
+        let mut retries = ReadRetries::default();
+        retries.note_failure();
         let is_new = self.0.send_if_modified(|all| {
             let is_new = all.len() < FAILURES_MAX && all.iter().all(|it| it.place != place);
-            all.extend(is_new.then(|| Failure { place, cause: cause.to_owned() }));
+            all.extend(is_new.then(|| Failure { place, cause: cause.to_owned(), retries }));
             is_new
         });
         if is_new {
@@ -53,7 +57,7 @@ impl ReadFailures {
     /// Fails as the last read of this message did, if that is remembered.
     pub fn check(&self, topic: TopicId, offset: Offset) -> Result<(), BodyError> {
         let all = self.0.borrow();
-        let known = all.iter().find_map(|Failure { place, cause }| match place {
+        let known = all.iter().find_map(|Failure { place, cause, .. }| match place {
             Place::Bodies { topic: of, offsets } if *of == topic && offsets.contains(&offset) => {
                 let cause = cause.clone();
                 Some(BodyError::Unreadable {
@@ -88,10 +92,21 @@ impl ReadFailures {
         Some(format!("the disk returns read errors for {count} of the stored messages ({cause})"))
     }
 
-    /// Waits until there is a failure.
-    pub async fn wait_for_any(&self) {
+    /// Returns whether a failure has outlasted its retries.
+    pub fn has_lasting(&self) -> bool {
+        self.0.borrow().iter().any(Failure::is_lasting)
+    }
+
+    /// Waits until a failure has outlasted its retries.
+    pub async fn wait_for_lasting(&self) {
         // This handle is a sender, so the channel stays open.
+        let _ = self.0.subscribe().wait_for(|all| all.iter().any(Failure::is_lasting)).await;
+    }
+
+    /// Waits until there is a failure, and the next retry is due.
+    async fn wait_for_retry(&self) {
         let _ = self.0.subscribe().wait_for(|all| !all.is_empty()).await;
+        sleep(if self.has_lasting() { LASTING_PAUSE } else { RETRY_PAUSE }).await;
     }
 
     fn next_to_retry(&self) -> Option<Place> {
@@ -103,8 +118,7 @@ impl<S: Storage> Bodies<S> {
     /// Reads the places that have failed again, one at a time. Run it in one task.
     pub(crate) async fn retry_failed_reads(self) {
         loop {
-            self.failures.wait_for_any().await;
-            sleep(RETRY_PAUSE).await;
+            self.failures.wait_for_retry().await;
             while self.retry_next().await {}
         }
     }
@@ -117,11 +131,24 @@ impl<S: Storage> Bodies<S> {
         let reader = self.reader.clone();
         let has_ended = self.blocking(move || Ok(!place.fails(&reader))).await == Ok(true);
         // Others only append, so the place is still the first.
-        self.failures.0.send_modify(|all| match has_ended {
-            true => drop(all.remove(0)),
-            false => all.rotate_left(1),
+        self.failures.0.send_modify(|all| {
+            if has_ended {
+                all.remove(0);
+                return;
+            }
+            all[0].retries.note_failure();
+            // Until one failure is lasting, the first gets all retries. Taking turns would delay a repair by their number.
+            if all.iter().any(Failure::is_lasting) {
+                all.rotate_left(1);
+            }
         });
         has_ended
+    }
+}
+
+impl Failure {
+    const fn is_lasting(&self) -> bool {
+        self.retries.is_lasting()
     }
 }
 
@@ -140,10 +167,53 @@ impl Place {
 
 #[cfg(test)]
 mod tests {
+    use millpond_wal::sim::{self, Fault, SimStorage};
     use rustix::io::Errno;
+    use tokio::time::timeout;
 
     use super::*;
-    use crate::bodies::block::tests::{TOPIC, log};
+    use crate::bodies::block::tests::{TOPIC, log, log_on};
+
+    /// Reads `places` batches, all of which the disk fails once `fail` has run, and starts the retries.
+    async fn failed_reads(places: u64, fail: impl FnOnce(&SimStorage)) -> ReadFailures {
+        let storage = SimStorage::new(1);
+        let log = log_on(&storage, (0..places).map(|_| (TOPIC, 1)));
+        let bodies = Bodies::new(log.reader(), 0, 1);
+        fail(&storage);
+        for offset in 0..places {
+            bodies.read(TOPIC, Offset(offset), 1, 1 << 20).await.unwrap_err();
+        }
+        assert_eq!(bodies.failures.0.borrow().len() as u64, places);
+        let failures = bodies.failures.clone();
+        tokio::spawn(async move {
+            let _log = log;
+            bodies.retry_failed_reads().await;
+        });
+        failures
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_brief_run_of_read_errors_is_forgotten_and_starts_no_repair() {
+        let fail = |storage: &SimStorage| {
+            for _ in 0..6 {
+                storage.plan(sim::Failure { call: None, skip: 0, fault: Fault::Io });
+            }
+        };
+        let failures = failed_reads(1, fail).await;
+        assert!(timeout(Duration::from_secs(60), failures.wait_for_lasting()).await.is_err());
+        assert_eq!(failures.describe(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lasting_error_starts_a_repair_within_seconds_however_many_places_fail() {
+        let fail = |storage: &SimStorage| {
+            for file in storage.list().unwrap() {
+                storage.fail_reads(&file, 0..u64::MAX).unwrap();
+            }
+        };
+        let failures = failed_reads(50, fail).await;
+        timeout(Duration::from_secs(6), failures.wait_for_lasting()).await.unwrap();
+    }
 
     #[tokio::test]
     async fn a_lack_of_descriptors_is_no_failure_of_the_disk() {

@@ -7,7 +7,7 @@
 //!
 //! `readahead` serves consumers that read in offset order, and `scattered` those that want a few messages here and
 //! there. `resolve` chooses between them. `keys` tells a search by key which bodies it need not read. `failures`
-//! remembers the read errors of the disk.
+//! remembers the read errors of the disk, and `retries` decides when one is lasting.
 
 mod backlog_readers;
 pub(crate) mod block;
@@ -19,6 +19,7 @@ pub(crate) mod keys;
 mod layout;
 pub(crate) mod readahead;
 pub(crate) mod resolve;
+pub(crate) mod retries;
 pub(crate) mod scattered;
 
 use std::ops::Range;

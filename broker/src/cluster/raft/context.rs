@@ -52,7 +52,7 @@ pub struct Context {
     pub witnesses: Mutex<Witnesses>,
     pub lineage: Mutex<Lineage>,
     pub reader: LogReader<DirStorage>,
-    /// Asks the scrub for a pass at once, because a peer has reported that a copy of this log was corrupt.
+    /// Asks the scrub for a pass at once, because a peer has found a copy of this log corrupt, or read errors have ended.
     pub scrub_now: Notify,
     /// Takes the requests to the shard, in a test that decides when they arrive.
     #[cfg(test)]

@@ -13,8 +13,10 @@ use millpond_wal::{LogIndex, ReadError};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::{EntryPayload, LogState, RaftLogReader};
+use tokio::task::JoinError;
 
 use super::{Context, Group, Types, convert, terms};
+use crate::bodies::retries::with_retries;
 use crate::runner::replica::{LogWrite, ReplicaRequest};
 use crate::shard::member::EntryId;
 use crate::shard::replica::Entry;
@@ -31,12 +33,25 @@ pub struct LogStore(pub Arc<Context>);
 impl LogStore {
     /// Reads a batch from the start of `range`. It is empty if the log has no entry in the range.
     pub(super) async fn read_batch(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        match with_retries(|| self.try_read_batch(range.clone())).await? {
+            Ok(entries) => Ok(entries),
+            Err(error) => {
+                self.0.send(ReplicaRequest::FoundCorruption(error.to_string())).await;
+                Err(io::Error::other(error))
+            }
+        }
+    }
+
+    async fn try_read_batch(
+        &self,
+        range: Range<u64>,
+    ) -> Result<Result<Vec<Entry>, ReadError>, JoinError> {
         let on_disk = {
             let tail = self.0.tail.lock();
             let after = |id: Option<EntryId>| id.map_or(0, |id| id.index.0) + 1;
             let range = range.start.max(after(tail.purged))..range.end.min(after(tail.last));
             if range.is_empty() || tail.get(range.start).is_some() {
-                return batch(range.map_while(|index| tail.get(index).cloned().map(Ok)));
+                return Ok(batch(range.map_while(|index| tail.get(index).cloned().map(Ok))));
             }
             // Stop where the tail begins: from there on, the disk may still have entries that were replaced.
             let end =
@@ -52,13 +67,7 @@ impl LogStore {
                 Err(error) => Some(Err(error)),
             }))
         });
-        match read.await? {
-            Ok(entries) => Ok(entries),
-            Err(error) => {
-                self.0.send(ReplicaRequest::FoundCorruption(error.to_string())).await;
-                Err(io::Error::other(error))
-            }
-        }
+        read.await
     }
 
     /// Reads a range in batches, so that a long one is never in memory at once.

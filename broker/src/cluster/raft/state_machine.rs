@@ -13,6 +13,7 @@ use openraft::{RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership};
 
 use super::context::read_id;
 use super::{Context, LogCopy, LogStore, Types, convert};
+use crate::bodies::retries::with_retries;
 use crate::runner::replica::{Install, ReplicaRequest};
 use crate::shard::member::{EntryId, MemberError};
 
@@ -150,7 +151,8 @@ async fn newest_snapshot(context: &Context) -> io::Result<Option<SnapshotOf<Type
             return Ok(None);
         }
         let reader = context.reader.clone();
-        match tokio::task::spawn_blocking(move || read_id(&reader, purged, index)).await? {
+        let read = move || read_id(&reader, purged, index);
+        match with_retries(|| tokio::task::spawn_blocking(read.clone())).await? {
             // Newer snapshots may have let the entry be reclaimed meanwhile.
             Err(_) if failed_at.replace(index) != Some(index) => {}
             Err(error) => {

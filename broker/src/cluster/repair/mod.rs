@@ -1,7 +1,7 @@
 //! Repairs a member whose data is corrupt, with a copy of another member's log.
 //!
 //! 1. A member that needs corrupt data saves that fact and stops, so that it never reports the loss of a message that
-//!    the others still have. If only its `scrub` finds corruption, its disk fails a read, or its state has diverged,
+//!    the others still have. If only its `scrub` finds corruption, its disk keeps failing a read, or its state has diverged,
 //!    it keeps running until the leader allows the stop.
 //! 2. At its next startup it fetches a copy and verifies it. Only then does it replace its own log. The sender must be
 //!    a voter whose log is at least as new, or a leader that a majority confirms without this member, and its entries
@@ -40,6 +40,7 @@ use super::peer::messages::{CopyHeader, CopyStep, Reply, Request};
 use super::peer::transport::{self, Lane, Transport};
 use super::raft::convert;
 use crate::bodies::failures::ReadFailures;
+use crate::bodies::retries::with_retries;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{self, Corruption, EntryId, MemberError, MemberId, MemberState};
 use crate::status::copy_state::CopyState;
@@ -128,12 +129,16 @@ pub async fn repair(
     Ok(Repair::Done)
 }
 
-/// Marks the member as corrupt while its disk fails to read messages. They wait for a leader that can read them.
+/// Marks the member as corrupt while its disk keeps failing to read messages. They wait for a leader that can read them.
 pub async fn on_read_failure(node: Arc<Node>, failures: ReadFailures) {
     loop {
-        failures.wait_for_any().await;
+        failures.wait_for_lasting().await;
         node.context.set_corrupt(true).await;
         sleep(ASK_INTERVAL).await;
+        if !failures.has_lasting() {
+            // The mark may have other causes too, so it is the scrub that clears it.
+            node.context.scrub_now.notify_one();
+        }
     }
 }
 
@@ -221,15 +226,17 @@ pub(super) async fn send_copy(
 async fn check_after(node: &Node, after: LogIndex, activity: Activity) -> io::Result<()> {
     let reader = node.context.reader.clone();
     let last = node.context.last_entry();
-    let read = spawn_blocking(move || {
+    let read = move || {
         let indexes = after.0 + 1..=last.map_or(0, |id| id.index.0);
-        indexes.inspect(|_| activity.note()).find_map(|index| match reader.entry(LogIndex(index)) {
-            // It is still being written, or a newer snapshot has let it be reclaimed.
-            Ok(_) | Err(ReadError::NotFound(_)) => None,
-            Err(error) => Some(error),
+        indexes.inspect(|_| activity.note()).try_for_each(|index| {
+            match reader.entry(LogIndex(index)) {
+                // It is still being written, or a newer snapshot has let it be reclaimed.
+                Ok(_) | Err(ReadError::NotFound(_)) => Ok(()),
+                Err(error) => Err(error),
+            }
         })
-    });
-    let Some(error) = read.await? else {
+    };
+    let Err(error) = with_retries(|| spawn_blocking(read.clone())).await? else {
         return Ok(());
     };
     let found = ReplicaRequest::FoundCorruption(error.to_string());

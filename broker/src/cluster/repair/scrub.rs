@@ -10,6 +10,7 @@ use millpond_wal::{LogIndex, ReadError};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::bodies::retries::with_retries;
 use crate::cluster::node::Node;
 
 /// The delay before the first pass, and between two passes.
@@ -42,8 +43,8 @@ async fn pass(node: &Node) -> Result<(), ReadError> {
     let mut after = Some(LogIndex::NONE);
     while let Some(index) = after {
         let reader = node.context.reader.clone();
-        let step = spawn_blocking(move || reader.check_sealed(index, STEP_BYTES));
-        after = step.await.unwrap_or(Ok(Some(index)))?;
+        let step = move || reader.check_sealed(index, STEP_BYTES);
+        after = with_retries(|| spawn_blocking(step.clone())).await.unwrap_or(Ok(Some(index)))?;
         sleep(PAUSE).await;
     }
     Ok(())

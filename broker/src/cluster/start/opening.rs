@@ -6,6 +6,7 @@ use std::time::Duration;
 use millpond_wal::{LogError, OpenError, ReadError};
 use rustix::io::Errno;
 
+use crate::bodies::retries::ReadRetries;
 use crate::cluster::forming::setup;
 use crate::cluster::repair::{Repair, repair};
 use crate::cluster::{CopyReceiver, Recovered as MemberLog};
@@ -33,18 +34,16 @@ pub(crate) async fn open_shard(
 ) -> Result<Opened, StartError> {
     let mut last_repair = None;
     loop {
-        let mut opened =
-            open(config, storage, clock, table_bytes, config.cluster.level_max).await?;
-        let cannot_start = match &opened {
-            Ok(opened) => MemberLog::of(&opened.0).is_err() || lacks_snapshot(opened),
+        let mut opened = open_with_retries(config, storage, clock, table_bytes).await?;
+        let cannot_start = match &mut opened {
+            Ok(opened) => lacks_entries(&mut opened.0).await || lacks_snapshot(opened),
             Err(OpenShardError::Member(MemberError::Corrupt(_))) => true,
             Err(OpenShardError::Restore { error, .. }) => {
                 !matches!(error, millpond_queue::RestoreError::Format(_))
                     && setup::has_credentials(&config.data)
             }
-            Err(error) => {
-                needs_copy(error) && matches!(millpond_wal::is_replica(storage), Ok(true))
-            }
+            Err(OpenShardError::Log(OpenError::HistoryMissing { .. })) => is_member(storage),
+            Err(error) => is_read_error(error) && is_member(storage),
         };
         match (cannot_start, last_repair) {
             (true, Some(Repair::Done | Repair::TooFewVoters)) => {
@@ -66,9 +65,11 @@ pub(crate) async fn open_shard(
             (true, None) => {}
             (false, None) if opened.as_ref().is_ok_and(should_be_repaired) => {}
             (false, _) => {
+                // A read error that has passed leaves nothing to repair.
+                let is_corrupt = opened.as_ref().is_ok_and(should_be_repaired);
                 let (mut shard, recovered) =
                     opened.map_err(|e| StartError::shard(&config.data, e))?;
-                if last_repair.is_some_and(|repair| repair != Repair::Done) {
+                if is_corrupt && last_repair != Some(Repair::Done) {
                     save_corruption(config, &mut shard)?;
                 }
                 if last_repair == Some(Repair::SameEverywhere) {
@@ -93,6 +94,26 @@ pub(crate) async fn open_shard(
     }
 }
 
+/// Opens the shard. A member tries again after a read error, because a lasting one costs it a copy of the whole log.
+async fn open_with_retries(
+    config: &Config,
+    storage: &Store,
+    clock: &SystemClock,
+    table_bytes: u64,
+) -> Result<Result<Opened, OpenShardError>, StartError> {
+    let mut retries = ReadRetries::default();
+    loop {
+        let error =
+            match open(config, storage, clock, table_bytes, config.cluster.level_max).await? {
+                Err(error) if is_read_error(&error) && is_member(storage) => error,
+                opened => return Ok(opened),
+            };
+        if !retries.wait_after(error.to_string()).await {
+            return Ok(Err(error));
+        }
+    }
+}
+
 async fn open(
     config: &Config,
     storage: &Store,
@@ -110,10 +131,13 @@ async fn open(
     opened.map_err(|e| StartError::io("recover", &config.data, io::Error::other(e)))
 }
 
-/// Returns whether the log cannot be opened because some of its data is gone, or is on a bad sector.
-fn needs_copy(error: &OpenShardError) -> bool {
+fn is_member(storage: &Store) -> bool {
+    matches!(millpond_wal::is_replica(storage), Ok(true))
+}
+
+/// Returns whether the log cannot be opened because the disk has failed a read.
+fn is_read_error(error: &OpenShardError) -> bool {
     match error {
-        OpenShardError::Log(OpenError::HistoryMissing { .. }) => true,
         OpenShardError::Log(OpenError::Io { what: "read", source, .. })
         | OpenShardError::Replay(LogError::Read(ReadError::Io { source, .. })) => {
             Errno::from_io_error(source) == Some(Errno::IO)
@@ -128,6 +152,19 @@ fn save_corruption(
 ) -> Result<(), StartError> {
     let saved = shard.set_corrupt(true);
     saved.map_err(|e| StartError::io("write to", &config.data, io::Error::other(e)))
+}
+
+/// Returns whether this is a member that cannot read the entries that Raft needs at startup.
+async fn lacks_entries(shard: &mut Shard<Store, SystemClock>) -> bool {
+    let mut retries = ReadRetries::default();
+    loop {
+        let Some(error) = MemberLog::of(shard).err() else {
+            return false;
+        };
+        if !matches!(error, ReadError::Io { .. }) || !retries.wait_after(error.to_string()).await {
+            return true;
+        }
+    }
 }
 
 /// Returns whether this is a member that has no snapshot for its purged entries. Raft does not start without one.

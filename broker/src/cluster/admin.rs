@@ -1,6 +1,7 @@
 //! The operations that the service layer may ask of a member.
 
 use std::io;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use millpond_protocol::WireError;
@@ -25,8 +26,11 @@ impl ClusterAdmin for Node {
         membership::invite(self)
     }
 
-    fn transfer_leader(&self, to: Option<&str>) -> Result<MemberView, WireError> {
-        membership::transfer(self, to)
+    fn transfer_leader(
+        self: Arc<Self>,
+        to: Option<&str>,
+    ) -> BoxFuture<'_, Result<MemberView, WireError>> {
+        Box::pin(async move { membership::transfer(&self, to).await })
     }
 
     fn delay_handover(&self) -> watch::Receiver<()> {
@@ -37,12 +41,12 @@ impl ClusterAdmin for Node {
         &self.take_gate
     }
 
-    fn remove_member<'a>(
-        &'a self,
-        member: &'a str,
+    fn remove_member(
+        self: Arc<Self>,
+        member: &str,
         is_preview: bool,
-    ) -> BoxFuture<'a, Result<MemberView, WireError>> {
-        Box::pin(membership::remove(self, member, is_preview))
+    ) -> BoxFuture<'_, Result<MemberView, WireError>> {
+        Box::pin(async move { membership::remove(&self, member, is_preview).await })
     }
 
     fn upgrade_cluster(&self, is_preview: bool) -> BoxFuture<'_, Result<ClusterView, WireError>> {

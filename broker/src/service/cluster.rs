@@ -45,17 +45,20 @@ pub enum Leader {
 pub trait ClusterAdmin: Send + Sync {
     fn show_cluster(&self) -> ClusterView;
     fn invite_member(&self) -> Invitation;
-    /// Schedules a handover, and returns the next leader.
-    fn transfer_leader(&self, to: Option<&str>) -> Result<MemberView, WireError>;
+    /// Schedules a handover once the next leader has caught up, and returns that member.
+    fn transfer_leader(
+        self: Arc<Self>,
+        to: Option<&str>,
+    ) -> BoxFuture<'_, Result<MemberView, WireError>>;
     /// Keeps a requested handover from closing the clients' connections, for a limited time, until the result is dropped.
     fn delay_handover(&self) -> watch::Receiver<()>;
     fn take_gate(&self) -> &TakeGate;
     /// Removes a member. A preview stops after the checks, here and in an upgrade.
-    fn remove_member<'a>(
-        &'a self,
-        member: &'a str,
+    fn remove_member(
+        self: Arc<Self>,
+        member: &str,
         is_preview: bool,
-    ) -> BoxFuture<'a, Result<MemberView, WireError>>;
+    ) -> BoxFuture<'_, Result<MemberView, WireError>>;
     fn upgrade_cluster(&self, is_preview: bool) -> BoxFuture<'_, Result<ClusterView, WireError>>;
     /// Waits until a majority has confirmed that this member leads, and it has applied all committed entries.
     fn confirm_leadership(&self) -> BoxFuture<'_, ()>;
@@ -222,8 +225,8 @@ impl Cluster {
     }
 
     /// Returns the operations of this member. Fails on a single broker.
-    pub(super) fn admin(&self) -> Result<&dyn ClusterAdmin, WireError> {
-        self.admin.as_deref().ok_or_else(|| {
+    pub(super) fn admin(&self) -> Result<&Arc<dyn ClusterAdmin>, WireError> {
+        self.admin.as_ref().ok_or_else(|| {
             let text = "this broker is not a member of a cluster; stop it and run `millpond cluster init` to found one";
             WireError::new(ErrorCode::WrongMode, text)
         })

@@ -32,8 +32,8 @@ impl Client {
     /// The call returns before the handover is complete. Clients then follow the new leader.
     ///
     /// # Errors
-    /// `WrongMode` if the broker is not a member of a cluster; `Rejected` if the member cannot lead; `Ambiguous` if the
-    /// reply was lost.
+    /// `WrongMode` if the broker is not a member of a cluster; `Rejected` if the member cannot lead or is still
+    /// catching up; `Ambiguous` if the reply was lost.
     pub async fn transfer_leader(&self, to: Option<&str>) -> Result<MemberView, Error> {
         let to = to.map(str::to_owned);
         self.call(&TransferLeader { to }).await

@@ -13,6 +13,7 @@ use openraft::ChangeMembers;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::cluster::leading::catch_up;
 use crate::cluster::leading::election::is_leading;
 use crate::cluster::leading::latency::is_responding;
 use crate::cluster::leading::leadership::{best_successor, takes_limit};
@@ -146,8 +147,8 @@ pub fn invite(node: &Node) -> Invitation {
     invitation
 }
 
-/// Schedules a handover, and returns the next leader.
-pub fn transfer(node: &Node, to: Option<&str>) -> Result<MemberView, WireError> {
+/// Schedules a handover once the next leader has caught up, and returns that member.
+pub async fn transfer(node: &Arc<Node>, to: Option<&str>) -> Result<MemberView, WireError> {
     let metrics = node.metrics();
     let successor = match to {
         Some(name) => find(&metrics, name)?,
@@ -162,28 +163,41 @@ pub fn transfer(node: &Node, to: Option<&str>) -> Result<MemberView, WireError> 
         return Err(refusal(format!("{} is not responding, so it cannot take over", view.address)));
     }
     if successor != node.context.id {
-        let request = node.successor.clone();
-        let pushing = node.pushing.get().cloned();
-        let replies = node.pending_replies.clone();
-        let limit = node.extend(REPLY_TIMEOUT + STEPS_MAX * node.latencies.commit_time());
-        let mut routing = node.routing.subscribe();
-        let step_down = takes_limit(node);
-        tokio::spawn(async move {
-            // The successor would repeat the push requests that are still running.
-            if let Some(pushing) = &pushing {
-                pushing.drain().await;
-            }
-            let _ = timeout(limit, wait_for_replies(&replies)).await;
-            let serving = routing.borrow().serving;
-            request.send_replace(Some(successor));
-            if let Some(pushing) = pushing {
-                let ended = routing.wait_for(|now| now.serving != serving);
-                let _ = timeout(step_down + STEP_DOWN_WAIT, ended).await;
-                pushing.resume();
-            }
-        });
+        let caught_up = catch_up::wait_for_majority(node, &[successor].into()).await;
+        caught_up.map_err(|id| still_catching_up(node, id, "so it cannot take over"))?;
+        tokio::spawn(hand_over_when_quiet(node.clone(), successor));
     }
     Ok(view)
+}
+
+/// Hands over once the running push requests and the replies to the clients that asked for it are out of the way.
+async fn hand_over_when_quiet(node: Arc<Node>, successor: MemberId) {
+    let pushing = node.pushing.get();
+    // The successor would repeat the push requests that are still running.
+    if let Some(pushing) = pushing {
+        pushing.drain().await;
+    }
+    let limit = node.extend(REPLY_TIMEOUT + STEPS_MAX * node.latencies.commit_time());
+    let _ = timeout(limit, wait_for_replies(&node.pending_replies)).await;
+    let mut routing = node.routing.subscribe();
+    let serving = routing.borrow().serving;
+    let handover = async {
+        // Those waits may have been long.
+        if catch_up::wait_for_majority(&node, &[successor].into()).await.is_ok() {
+            node.successor.send_replace(Some(successor));
+            sleep(takes_limit(&node) + STEP_DOWN_WAIT).await;
+        } else {
+            tracing::warn!(%successor, "the successor has fallen behind, so this member goes on leading");
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = routing.wait_for(|now| now.serving.is_none() || now.serving != serving) => {}
+        () = handover => {}
+    }
+    if let Some(pushing) = pushing {
+        pushing.resume();
+    }
 }
 
 /// Waits until the clients that have asked for a handover have their replies. Each waits behind the commit in flight.
@@ -210,7 +224,11 @@ async fn count_responding(node: &Node, voters: &BTreeSet<MemberId>) -> usize {
     }
 }
 
-pub async fn remove(node: &Node, name: &str, is_preview: bool) -> Result<MemberView, WireError> {
+pub async fn remove(
+    node: &Arc<Node>,
+    name: &str,
+    is_preview: bool,
+) -> Result<MemberView, WireError> {
     let _changing = node.changing_members.lock().await;
     let metrics = node.metrics();
     let id = find(&metrics, name)?;
@@ -226,6 +244,9 @@ pub async fn remove(node: &Node, name: &str, is_preview: bool) -> Result<MemberV
                 voters.len()
             )));
         }
+        let caught_up = catch_up::wait_for_majority(node, &voters).await;
+        let harm = format!("so nothing could be stored without {}", view.address);
+        caught_up.map_err(|id| still_catching_up(node, id, &harm))?;
         ChangeMembers::ReplaceAllVoters(voters)
     } else {
         ChangeMembers::RemoveNodes([id].into())
@@ -234,7 +255,7 @@ pub async fn remove(node: &Node, name: &str, is_preview: bool) -> Result<MemberV
         return Ok(view);
     }
     if id == node.context.id {
-        transfer(node, None)?;
+        transfer(node, None).await?;
         let text = "the leader must hand over before it is removed; repeat the request";
         let wait_ms = 2 * REPLY_WAIT.as_millis() as u32;
         return Err(WireError::new(ErrorCode::Busy, text).retry_after(wait_ms));
@@ -302,6 +323,14 @@ fn member_view(node: &Node, metrics: &Metrics, id: MemberId) -> MemberView {
         view.level_max = peer.level_max;
     }
     view
+}
+
+fn still_catching_up(node: &Node, id: MemberId, harm: &str) -> WireError {
+    let MemberView { address, lag, .. } = member_view(node, &node.metrics(), id);
+    refusal(format!(
+        "{address} is still catching up (its lag is {lag} entries), {harm}; try again when `millpond cluster status` \
+         shows a lag near 0"
+    ))
 }
 
 fn refusal(text: impl Into<String>) -> WireError {

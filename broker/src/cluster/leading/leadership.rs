@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::silence::{OBSERVE_INTERVAL, Silence};
-use super::{latency, time};
+use super::{catch_up, latency, time};
 use crate::cluster::node::{Node, STEPS_MAX, is_majority};
 use crate::cluster::raft::Group;
 use crate::runner::replica::{LeaderEvent, ReplicaRequest};
@@ -179,9 +179,9 @@ pub fn hand_over(node: &Node) {
     }
 }
 
-/// Returns the responding voter that is best placed to lead next: one whose data is intact, then one with disk space,
-/// then one that is not known to be slow, then the one with the longest log. Voters that have diverged are left out,
-/// because they would not serve.
+/// Returns the responding voter that is best placed to lead next: one that has caught up, then one whose data is intact,
+/// then one with disk space, then one that is not known to be slow, then the one with the longest log. Voters that have
+/// diverged are left out, because they would not serve.
 pub fn best_successor(node: &Node) -> Option<MemberId> {
     let metrics = node.metrics();
     let voters = metrics.membership_config.voter_ids();
@@ -191,12 +191,20 @@ pub fn best_successor(node: &Node) -> Option<MemberId> {
     others.max_by_key(|&id| {
         let peer = node.context.peer(id);
         (
+            catch_up::is_caught_up(node, id),
             !peer.needs_repair,
             !peer.is_disk_low,
             !slow.contains(&id),
             peer.confirmed_in(metrics.current_term),
         )
     })
+}
+
+/// Returns the best successor if it has caught up and has disk space. A leader that can still serve waits for that.
+pub fn ready_successor(node: &Node) -> Option<MemberId> {
+    let is_ready =
+        |&id: &MemberId| catch_up::is_caught_up(node, id) && !node.context.peer(id).is_disk_low;
+    best_successor(node).filter(is_ready)
 }
 
 /// Returns whether another member's last report says that it has diverged.
@@ -318,6 +326,7 @@ async fn watch_leadership(node: &Node, term: u64) -> End {
         if !silences.hears_majority(node) {
             return End::MajoritySilent;
         }
+        catch_up::observe(node);
         let end = silences.check_disk(node).or_else(|| check_commits(node));
         if let Some(end) = end.or_else(|| check_stall(node, &mut stall)) {
             return end;
@@ -380,15 +389,12 @@ impl Silences {
             (status.last_round, status.is_disk_low || status.is_disk_full)
         };
         let stall = self.shard.observe(last_round, Instant::now());
-        let is_stalled = stall > SHARD_STALL + STEPS_MAX * node.write_time();
-        if !is_stalled && !is_short_of_space {
-            return None;
-        }
-        let successor = best_successor(node)?;
-        match (is_stalled, node.context.peer(successor).is_disk_low) {
-            (true, _) => Some(End::HandOver(successor, DISK_HUNG)),
-            (false, false) => Some(End::HandOver(successor, "the disk is nearly full")),
-            (false, true) => None,
+        if stall > SHARD_STALL + STEPS_MAX * node.write_time() {
+            Some(End::HandOver(best_successor(node)?, DISK_HUNG))
+        } else if is_short_of_space {
+            Some(End::HandOver(ready_successor(node)?, "the disk is nearly full"))
+        } else {
+            None
         }
     }
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use super::lag::Lag;
 use super::tail::Tail;
 use super::terms;
 use super::witnesses::Witnesses;
@@ -73,6 +74,7 @@ pub struct PeerStatus {
     pub replied_at: Option<Instant>,
     /// The leader's term, and the last entry that the member confirmed in it.
     pub confirmed: (u64, u64),
+    pub lag: Lag,
     pub is_disk_low: bool,
     pub needs_repair: bool,
     /// The last entry of the copy that the member was sent, until it has caught up from there.

@@ -6,6 +6,7 @@
 mod context;
 pub mod convert;
 mod copy;
+mod lag;
 mod log_store;
 mod network;
 mod state_machine;

@@ -32,7 +32,8 @@ use quinn::{RecvStream, SendStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::leading::leadership::best_successor;
+use super::leading::catch_up::is_caught_up;
+use super::leading::leadership::ready_successor;
 use super::node::Node;
 use super::peer::copy::{self, Activity, ReceiveError, Received, Receiver, Source};
 use super::peer::credentials::Authority;
@@ -168,7 +169,8 @@ pub async fn stop_when_allowed(node: Arc<Node>) {
 /// Decides, as the leader, whether a member may stop now to fetch a copy.
 pub(super) fn permit(node: &Node, member: MemberId) -> Reply {
     let voters: Vec<_> = node.metrics().membership_config.voter_ids().collect();
-    let remaining = voters.iter().filter(|&&id| id != member && node.is_alive(id));
+    let remaining =
+        voters.iter().filter(|&&id| id != member && node.is_alive(id) && is_caught_up(node, id));
     let can_spare = remaining.count() > voters.len() / 2;
     let can_send = node.leading_term().is_some() && node.context.corruption.lock().is_none();
     let mut permitted_at = node.repair_permitted_at.lock();
@@ -245,11 +247,8 @@ async fn check_after(node: &Node, after: LogIndex, activity: Activity) -> io::Re
 }
 
 fn hand_over_to_intact_voter(node: &Node) {
-    let is_fit = |&id: &MemberId| {
-        let peer = node.context.peer(id);
-        !peer.needs_repair && !peer.is_disk_low
-    };
-    if let Some(successor) = best_successor(node).filter(is_fit) {
+    let is_intact = |&id: &MemberId| !node.context.peer(id).needs_repair;
+    if let Some(successor) = ready_successor(node).filter(is_intact) {
         node.successor.send_replace(Some(successor));
     }
 }

@@ -8,6 +8,7 @@ mod disk;
 mod divergence;
 mod elections;
 mod faults;
+mod handovers;
 mod histories;
 mod leaders;
 mod network;

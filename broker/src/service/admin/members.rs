@@ -35,7 +35,7 @@ impl Handler for InviteMember {
 
 impl Handler for TransferLeader {
     async fn run(self, context: &Context, _: &Caller) -> Result<MemberView, WireError> {
-        context.cluster.admin()?.transfer_leader(self.to.as_deref())
+        context.cluster.admin()?.clone().transfer_leader(self.to.as_deref()).await
     }
 }
 
@@ -47,7 +47,7 @@ impl Prepare for RemoveMember {
         is_preview: bool,
     ) -> Result<Prepared, WireError> {
         let admin = context.cluster.admin()?;
-        let removed = admin.remove_member(&self.member, is_preview).await?;
+        let removed = admin.clone().remove_member(&self.member, is_preview).await?;
         Ok(replied::<Self>(removed))
     }
 }

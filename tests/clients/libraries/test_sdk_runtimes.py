@@ -154,6 +154,15 @@ client.set(types.SimpleNamespace(region="eu", lock=threading.Lock()))
 def draw():
     return [dice.get().random(), next(ids.get()["next"]), client.get().region]
 """
+WITH_CONNECTION = """
+import contextvars, sqlite3, millpond, sqlalchemy.orm
+
+app, engine = millpond.App(), sqlalchemy.create_engine("sqlite://")
+db = contextvars.ContextVar("db")
+db.set(%s)
+app.task(name="look")(lambda: bool(db.get()))
+"""
+CONNECTION = 'sqlite3.connect(":memory:")'
 
 FAKE_TIMERS = """
 require("node:test").mock.timers.enable({ apis: ["setTimeout"] });
@@ -310,6 +319,30 @@ def test_a_worker_in_the_callers_process_keeps_its_context_and_warns_of_connecti
     look = millpond.App(broker.url).task(name="look")(lambda tag: None)
     assert look.send("a").result(60) == [["import", "a"], True, True]
     assert sorted(re.findall(r"variable '(\w+)'.* share it;", worker.log)) == ["connection", "file", "lock"]
+
+
+@pytest.mark.parametrize(
+    "command", [["-m", "millpond", "work", "shop"], ["-c", "import asyncio, shop; asyncio.run(shop.app.work())"]]
+)
+def test_a_worker_whose_jobs_would_share_a_connection_does_not_start(broker, programs, tmp_path, command):
+    (tmp_path / "shop.py").write_text(WITH_CONNECTION % CONNECTION)
+    worker = programs.start([sys.executable, *command], environment(broker))
+    assert worker.wait() != 0 and re.search("'db' holds a Connection.* open the connection in each job", worker.log)
+
+
+@pytest.mark.parametrize(
+    ("value", "flag"),
+    [
+        (CONNECTION, "--concurrency=1"),
+        ("engine", "--concurrency=2"),
+        ("sqlalchemy.orm.scoped_session(sqlalchemy.orm.sessionmaker(engine))", "--concurrency=2"),
+    ],
+    ids=["one_at_a_time", "pool", "scoped_session"],
+)
+def test_a_worker_starts_if_no_jobs_can_share_a_transaction(broker, programs, tmp_path, value, flag):
+    (tmp_path / "shop.py").write_text(WITH_CONNECTION % value)
+    programs.start([sys.executable, "-m", "millpond", "work", "shop", "--processes=1", flag], environment(broker))
+    assert millpond.App(broker.url).task(name="look")(lambda: None).send().result(60) is True
 
 
 @pytest.mark.parametrize("flags", [[], ["--one-job-per-process", "--processes=1"]], ids=["threads", "one_job"])

@@ -11,6 +11,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import NamedTuple
 
 from .._app import App
@@ -157,7 +158,8 @@ async def _serve(
     run_sync: RunSync = main.run if main else asyncio.to_thread
     imported = None if options.one_job_per_process else contextvars.copy_context()
     await app._lifecycle.start(run_sync)
-    contexts = JobContexts(imported)
+    limited = replace(options, concurrency=options.concurrency or app._concurrency)
+    contexts = JobContexts(imported, lambda: review.jobs_per_process(limited) > 1)
     channel, loop, ended = Channel(pipe), asyncio.get_running_loop(), asyncio.Event()
     # Handlers are addressed by their index, which must not depend on the order of their registration.
     handlers = sorted(app._handlers, key=lambda handler: str(handler.spec))
@@ -185,7 +187,7 @@ async def _serve(
     specs = [handler.spec for handler in handlers]
     configs = {name: config.resolved() for name, config in app._clusters.configs().items()}
     hooks = bool(app._lifecycle.shutdown), executor.wants_confirmations
-    declared, warnings = app._clusters.declared(), [*review.begin(options, app._concurrency), *contexts.warnings]
+    declared, warnings = app._clusters.declared(), [*review.begin(limited), *contexts.warnings]
     channel.send(Manifest(configs, specs, declared, app._concurrency, *hooks, warnings, options, offer_dumps()))
     threading.Thread(target=obey, name="millpond commands", daemon=True).start()
     threading.Thread(target=watch_tasks, name="millpond tasks", daemon=True).start()

@@ -37,7 +37,7 @@ async def work_in_process(
         stopping.set()
 
     # The caller may have set these for its jobs, so they are kept.
-    shared = list(warnings_of_sharing())
+    shared = list(warnings_of_sharing(lambda: review.jobs_per_process(options) > 1))
     # Until there is something to drain, a signal has its usual effect, so it can end a hook that waits.
     await lifecycle.start()
     for warning in [*review.begin(options), *shared]:

@@ -9,11 +9,12 @@ import contextvars
 import copy
 import decimal
 import gc
+import inspect
 import logging
 import random
 import sys
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context, ContextVar
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
@@ -21,6 +22,7 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from .._errors import Error
 from .._http import log
 
 _UNSHARED = ("asgiref.local", "flask.app_ctx", "flask.request_ctx")
@@ -36,7 +38,6 @@ _COPY_BYTES_MAX = 1 << 20
 _COPY_TRIES = 3
 """A copy fails if a thread resizes a container meanwhile."""
 _TOO_LARGE = "is too large to copy for each job"
-_SHARED = "jobs that run at once share it"
 _REMEDY = "set it in each job, or in an async on_startup hook if jobs may share it"
 
 
@@ -55,19 +56,19 @@ def context_for_threads() -> Context:
     return _context_of(one for one in contextvars.copy_context().items() if one[0].name not in _UNSHARED)
 
 
-def warnings_of_sharing() -> Iterator[str]:
+def warnings_of_sharing(runs_jobs_at_once: Callable[[], bool]) -> Iterator[str]:
     """Names the current values that jobs will share although they may be connections. It is for `App.work`."""
     for variable, value in context_for_threads().items():
         try:
             _take_snapshot(value, {})
         except ValueError as problem:
-            yield f"{_describe(variable, value, problem)}, so {_SHARED}; {_REMEDY}"
+            yield _warning_of_sharing(variable, value, problem, runs_jobs_at_once)
 
 
 class JobContexts:
     """Starts from the current context. Any thread may call `new`."""
 
-    def __init__(self, imported: Context | None = None) -> None:
+    def __init__(self, imported: Context | None = None, runs_jobs_at_once: Callable[[], bool] = lambda: True) -> None:
         """Keeps jobs from sharing the values in `imported`. Others, such as a startup hook's pool, are for sharing."""
         self.warnings: list[str] = []
         self._snapshots: dict[ContextVar[Any], _Snapshot] = {}
@@ -80,10 +81,12 @@ class JobContexts:
             try:
                 self._snapshots[variable] = _take_snapshot(value, {})
             except ValueError as problem:
-                if is_left_out := _has_empty_default(variable) and not isinstance(problem, _TooLargeError):
+                if _has_empty_default(variable) and not isinstance(problem, _TooLargeError):
                     del common[variable]
-                effect = "each job starts with its default" if is_left_out else _SHARED
-                self.warnings.append(f"{_describe(variable, value, problem)}, so {effect}; {_REMEDY}")
+                    warning = f"{_describe(variable, value, problem)}, so each job starts with its default; {_REMEDY}"
+                else:
+                    warning = _warning_of_sharing(variable, value, problem, runs_jobs_at_once)
+                self.warnings.append(warning)
         self._common = _context_of(common.items())
 
     def new(self) -> Context:
@@ -145,6 +148,20 @@ def _take_snapshot(value: object, memo: dict[int, Any], *, stops_at_limit: bool 
     if size > _COPY_BYTES_MAX:
         raise _TooLargeError(_TOO_LARGE)
     return _Snapshot(copied, constants)
+
+
+def _warning_of_sharing(
+    variable: ContextVar[Any], value: object, problem: Exception, runs_jobs_at_once: Callable[[], bool]
+) -> str:
+    """Raises `Error` instead if jobs could end each other's transactions."""
+    members = {name for name in ("commit", "rollback", "session_factory") if inspect.getattr_static(value, name, None)}
+    # With the third it is SQLAlchemy's `scoped_session`, which has a session for each thread or task.
+    if members == {"commit", "rollback"} and runs_jobs_at_once():
+        raise Error(
+            f"{_describe(variable, value, problem)}, so one job's rollback would undo another's writes; open the "
+            "connection in each job, or run one job at a time in each process"
+        )
+    return f"{_describe(variable, value, problem)}, so jobs that run at once share it; {_REMEDY}"
 
 
 def _describe(variable: ContextVar[Any], value: object, problem: Exception) -> str:

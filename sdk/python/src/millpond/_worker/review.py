@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Self
 
 from .._clusters import Clusters
@@ -45,12 +44,16 @@ class Review:
             self._timer.cancel()
             self._warn_of_additions()
 
-    def begin(self, options: Options, app_concurrency: int | None = None) -> list[str]:
+    def begin(self, options: Options) -> list[str]:
         """Returns the warnings for the worker's start. From now on, it logs each declaration that comes too late."""
         self._known = set(self._read_at_start())
         self._poll()
-        small_pools = self._small_pools(replace(options, concurrency=options.concurrency or app_concurrency))
-        return [*self._unserved_queues(), *self._unusable_tasks(), *small_pools]
+        return [*self._unserved_queues(), *self._unusable_tasks(), *self._small_pools(options)]
+
+    def jobs_per_process(self, options: Options) -> int:
+        from .budget import jobs_per_process  # A child needs the supervisor's modules for nothing else.
+
+        return jobs_per_process([handler.spec for handler in self._handlers], options)
 
     def _poll(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
@@ -97,11 +100,9 @@ class Review:
 
     def _small_pools(self, options: Options) -> Iterator[str]:
         for alias, size in connection_pools().items():
-            from .budget import jobs_per_process  # A child needs the supervisor's modules for nothing else.
-
             # The worker itself reports a mistaken choice of handlers.
             with suppress(Error):
-                if size < (jobs := jobs_per_process([handler.spec for handler in self._handlers], options)):
+                if size < (jobs := self.jobs_per_process(options)):
                     yield (
                         f"Django's connection pool for the database {alias!r} holds {size}, but a process runs up to "
                         f"{jobs} jobs, which fail if they wait too long for a connection; set the pool's max_size to "

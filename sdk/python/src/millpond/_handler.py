@@ -33,6 +33,7 @@ from ._outcomes import (
 from ._parts import Home
 from ._saved_values import Store
 from ._signal import Signal
+from ._uncommitted import watch_sqlalchemy
 
 Hook: TypeAlias = Callable[[Job[Any]], AbstractContextManager[object]]
 OnProgress: TypeAlias = Callable[[Any], None] | None
@@ -211,6 +212,7 @@ class Handler:
         job._cluster = message.get(TAKEN_FROM, self.spec.topic.cluster)
         job._is_task, job._fault, job._home_on = self.is_task, fault, self._home_on
         running_job.set(job)
+        watch_sqlalchemy()
         return job
 
     def _decode(self, content: Content) -> Any:

@@ -212,7 +212,8 @@ class Job(Content, Generic[T]):
         does not fit its type, makes the job a dead letter.
 
         A step runs at least once. Each needs its own name, and its save has the effects that `save` describes. It keeps
-        the messages that `function` gives to `send_on_ack`, or drops them if it fails.
+        the messages that `function` gives to `send_on_ack`, or drops them if it fails. If `function` leaves its own
+        writes to SQLAlchemy uncommitted, the job becomes a dead letter.
         """
         value: U = self._values().step(name, function, type)
         return value

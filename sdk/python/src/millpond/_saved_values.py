@@ -24,11 +24,16 @@ from ._outcomes import Reject
 from ._pending_sends import OUTSIDE_STEPS, PendingSends, Scope, StepCall
 from ._reports import checked
 from ._signal import Signal
+from ._uncommitted import recording_writes
 from ._value_forms import ValueForms, codec_of, codec_of_result
 
 _NAME_BYTES_MAX = 200
 _FAILURES_MAX = 64
 _CAUSES_MAX = 1_000
+_UNCOMMITTED = (
+    "the step has left its SQLAlchemy writes uncommitted, so a retry would skip them after a rollback; "
+    "commit inside the step. A retry of this job runs the step again"
+)
 
 _running_step: ContextVar[tuple["SavedValues", StepCall] | None] = ContextVar("millpond_step", default=None)
 
@@ -252,7 +257,12 @@ class SavedValues:
             store.note_step(step.name)
         _running_step.set((self, step))
         try:
-            yield
+            with recording_writes(is_test=isinstance(store, ImmediateStore)) as writes:
+                yield
+            if writes.are_uncommitted():
+                # Code that obeys the signal returns early, and its job runs again.
+                self._stop_if_signalled()
+                raise self._unsaveable(step.name, _UNCOMMITTED)
         except BaseException as error:
             self._failures.append((error, step.name))
             raise

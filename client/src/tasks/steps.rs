@@ -30,7 +30,7 @@ use crate::consumer::outcome::{HandlerError, in_step};
 use crate::consumer::worker::panic_text;
 use crate::error::Error;
 
-/// The most values in one request. Even the largest leave room in it for the mark of the job's sends.
+/// The most values in one request. Even the largest leave room in it for the overflow record of the job's sends.
 const BATCH_MAX: usize = SAVED_BYTES_MAX / SAVED_VALUE_BYTES_MAX - 1;
 
 tokio::task_local! {
@@ -341,7 +341,7 @@ pub(super) fn restore(effects: &Effects, values: Vec<SavedValue>) -> Result<(), 
 pub(super) fn scope(effects: &Effects, sends: &AckSends) -> Scope {
     match enclosing(effects) {
         Some(enclosing) => Scope::inside(enclosing.step.map(|(call, _)| call)),
-        None => sends.calls.guess_scope(),
+        None => sends.calls.scope_of_caller(),
     }
 }
 
@@ -410,7 +410,7 @@ impl<'a> RunningStep<'a> {
 
     fn begin_work(&mut self) -> CallId {
         let sends = &mut self.effects.state.lock().sends;
-        let outer = scope(self.effects, sends).inside;
+        let outer = scope(self.effects, sends);
         *self.call.insert(sends.begin_step(self.name, outer))
     }
 }

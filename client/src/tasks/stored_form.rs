@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use millpond_parse::duration;
 use millpond_protocol::Message;
 use millpond_protocol::coalesce::{COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER};
 use millpond_protocol::limits::GROUP_TIMEOUT_MS_DEFAULT;
@@ -158,10 +159,10 @@ fn message_of(fields: &mut Fields) -> Result<Message, String> {
         key: take_bytes(fields, "key")?.unwrap_or_default(),
         headers: headers_of(fields)?,
         payload: take_bytes(fields, "payload")?.unwrap_or_default(),
-        delay_ms: take(fields, "delay_ms")?.unwrap_or(0),
-        ttl_ms: take(fields, "ttl_ms")?.unwrap_or(0),
+        delay_ms: take_ms(fields, "delay")?.unwrap_or(0),
+        ttl_ms: take_ms(fields, "ttl")?.unwrap_or(0),
         max_attempts: take(fields, "max_attempts")?.unwrap_or(0),
-        backoff_initial_ms: take(fields, "backoff_initial_ms")?.unwrap_or(0),
+        backoff_initial_ms: take_ms(fields, "backoff_initial")?.unwrap_or(0),
     };
     if let Some(priority) = take(fields, "priority")? {
         message = message.with_priority(priority);
@@ -175,10 +176,10 @@ fn message_of(fields: &mut Fields) -> Result<Message, String> {
     if let Some(key) = take::<String>(fields, "coalesce_key")? {
         message = message.with_coalesce_key(key);
     }
-    if let Some(ms) = take(fields, "debounce_ms")? {
+    if let Some(ms) = take_ms(fields, "debounce")? {
         message = message.with_debounce(Duration::from_millis(ms));
     }
-    if let Some(ms) = take(fields, "debounce_max_ms")? {
+    if let Some(ms) = take_ms(fields, "debounce_max")? {
         message = message.with_debounce_max(Duration::from_millis(ms));
     }
     Ok(message)
@@ -203,6 +204,17 @@ fn headers_of(fields: &mut Fields) -> Result<Vec<(String, Bytes)>, String> {
 fn take<V: DeserializeOwned>(fields: &mut Fields, name: &str) -> Result<Option<V>, String> {
     let value = fields.remove(name).unwrap_or_default();
     serde_json::from_value(value).map_err(|error| format!("{name:?} is invalid: {error}"))
+}
+
+/// Takes a duration in either form of the HTTP API: `"ttl_ms": 5`, or `"ttl": "5ms"` as Python writes it.
+fn take_ms<V: DeserializeOwned>(fields: &mut Fields, name: &str) -> Result<Option<V>, String> {
+    let name_in_ms = format!("{name}_ms");
+    if let Some(text) = take::<String>(fields, name)? {
+        let ms =
+            duration::parse_ms(&text).map_err(|error| format!("{name:?} is invalid: {error}"))?;
+        fields.insert(name_in_ms.clone(), ms.into());
+    }
+    take(fields, &name_in_ms)
 }
 
 fn take_bytes(fields: &mut Fields, name: &str) -> Result<Option<Bytes>, String> {

@@ -101,3 +101,26 @@ if (process.argv[2]) {
     return "dry_run" in data && data.dry_run ? "typescript, dry run" : "typescript";
   });
 }
+
+if (process.env.RESUMES) {
+  const note = app.queue("notes").task("note");
+  const resume = app.queue("resumes").task("resume", { schema: z.object({ padding: z.int() }), maxAttempts: 1 });
+  resume.work(async ({ data: { padding }, sendOnAck, step, save, saved }) => {
+    const cursor = { page: 1, at: ["é", 0.5, null] };
+    sendOnAck(note, { text: "outside" });
+    await step("mail", () => {
+      const text = "mail" + " ".repeat(padding);
+      sendOnAck(note, { text }, { delay: "1s", ttl: "1h", backoffInitial: "2s", priority: 7, key: "k" });
+      sendOnAck(note, { text: "debounced" }, { coalesceKey: "c", debounce: "1s", debounceMax: "2s" });
+      sendOnAck(note, { text: "follow-up" }, { after: [note.message({ text: "part" })] });
+    });
+    const isFirst = !saved("cursor");
+    if (isFirst) {
+      sendOnAck(note, { text: "round" });
+      await save("cursor", cursor);
+    }
+    sendOnAck(note, { text: "repeat" });
+    await save("cursor", cursor);
+    if (isFirst) throw new Error("the first run fails");
+  });
+}

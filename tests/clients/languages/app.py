@@ -120,6 +120,29 @@ TASKS = {
 }
 
 
+def resume(padding: int) -> None:
+    def mail() -> None:
+        note.options(delay=1, ttl=3600, backoff_initial=2, priority=7, key="k").send_on_ack("mail" + " " * padding)
+        note.options(coalesce_key="c", debounce=1, debounce_max=2).send_on_ack("debounced")
+        note.options(after=[note.message("part")]).send_on_ack("follow-up")
+
+    job, cursor = millpond.current_job(), {"page": 1, "at": ["é", 0.5, None]}
+    note.send_on_ack("outside")
+    job.step("mail", mail)
+    if is_first := not job.saved("cursor"):
+        note.send_on_ack("round")
+        job.save("cursor", cursor)
+    note.send_on_ack("repeat")
+    job.save("cursor", cursor)
+    if is_first:
+        raise RuntimeError("the first run fails")
+
+
+if "RESUMES" in os.environ:
+    note = app.queue("notes").task(lambda text: None, name="note", remote=True)
+    app.queue("resumes").task(resume, max_attempts=1)
+
+
 async def take_steps(steps: list[dict[str, Any]]) -> None:
     jobs: list[Any] = []
     for step in steps:

@@ -8,7 +8,7 @@ use anyhow::{Context, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use jiff::Timestamp;
-use millpond_client::{Client, Task, TaskJob, Tasks};
+use millpond_client::{Client, HandlerError, NewJob, Task, TaskJob, Tasks};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, from_value, json};
 use tokio::signal::unix::{SignalKind, signal};
@@ -140,6 +140,28 @@ impl<const LANGUAGE: usize> Task for NewPing<LANGUAGE> {
     type Output = String;
 }
 
+#[derive(Serialize, Deserialize)]
+struct Resume {
+    padding: usize,
+}
+
+impl Task for Resume {
+    const NAME: &str = "resume";
+    const QUEUE: &str = "resumes";
+    type Output = ();
+}
+
+#[derive(Serialize, Deserialize)]
+struct Note {
+    text: String,
+}
+
+impl Task for Note {
+    const NAME: &str = "note";
+    const QUEUE: &str = "notes";
+    type Output = ();
+}
+
 #[derive(Deserialize)]
 struct Step {
     #[serde(default)]
@@ -180,6 +202,7 @@ fn is_deployed() -> bool {
 
 async fn work(client: &Client) -> anyhow::Result<()> {
     let tasks = Tasks::new(()).handle(echo).handle(hold);
+    let tasks = if std::env::var_os("RESUMES").is_some() { tasks.handle(resume) } else { tasks };
     let tasks = match is_deployed() {
         true => tasks.handle(new_ping),
         false => tasks.handle(ping),
@@ -219,6 +242,33 @@ async fn new_ping(job: TaskJob<NewPing<RUST>>, (): ()) -> anyhow::Result<String>
     report_run(&job);
     let suffix = if job.args.dry_run { ", dry run" } else { "" };
     Ok(format!("rust{suffix}"))
+}
+
+async fn resume(job: TaskJob<Resume>, (): ()) -> Result<(), HandlerError> {
+    let note = |text: &str| NewJob::new(&Note { text: text.to_owned() });
+    let seconds = Duration::from_secs;
+    let padding = job.args.padding;
+    let cursor = json!({ "page": 1, "at": ["é", 0.5, null] });
+    job.send_on_ack(note("outside"))?;
+    job.step("mail", async || {
+        let mail = note(&format!("mail{}", " ".repeat(padding))).priority(7).key("k");
+        job.send_on_ack(mail.delay(seconds(1)).ttl(seconds(3600)).backoff_initial(seconds(2)))?;
+        let debounced = note("debounced").coalesce_key("c");
+        job.send_on_ack(debounced.debounce(seconds(1)).debounce_max(seconds(2)))?;
+        Ok(job.send_on_ack(note("follow-up").after([note("part")]))?)
+    })
+    .await?;
+    let is_first = job.saved::<Value>("cursor")?.is_none();
+    if is_first {
+        job.send_on_ack(note("round"))?;
+        job.save("cursor", &cursor).await?;
+    }
+    job.send_on_ack(note("repeat"))?;
+    job.save("cursor", &cursor).await?;
+    if is_first {
+        return Err(HandlerError::permanent("the first run fails"));
+    }
+    Ok(())
 }
 
 async fn wait_for(path: &Path) {

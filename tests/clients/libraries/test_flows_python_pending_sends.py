@@ -110,8 +110,8 @@ class Run:
                 await self._events["hangs"].wait()
                 task.cancel()
                 await asyncio.wait([task])
-            case {"thread": [send]}:
-                await asyncio.get_running_loop().run_in_executor(None, self._send, send.split()[1])
+            case {"thread": calls}:
+                await asyncio.get_running_loop().run_in_executor(None, asyncio.run, self.make(calls))
             case _:
                 pytest.fail(f"{call} is unknown")
 
@@ -157,6 +157,35 @@ def test_threads_that_run_their_own_steps_keep_the_sends_between_them(shop):
 
     shop.app.topic("numbers", int).handler("s")(lambda job: shop.billed.append(job.data))
     assert shop.finish(work.send(), 1).state == "succeeded" and shop.billed == [1]
+
+
+def test_a_pool_loses_nothing_to_a_step_whose_error_is_caught(shop, caplog):
+    numbers = shop.app.topic("numbers", int)
+
+    @shop.app.task
+    def work() -> None:
+        job = current_job()
+        with ThreadPoolExecutor(1) as pool, suppress(ZeroDivisionError):
+            job.step("preview", lambda: list(pool.map(partial(job.send_on_ack, numbers), range(10))) and 1 / 0)
+
+    numbers.handler("s", concurrency=1)(lambda job: shop.billed.append(job.data))
+    assert shop.finish(work.send(), 0).state == "succeeded" and shop.billed == list(range(10))
+    assert "sends 10 messages that a thread gave" in caplog.text
+
+
+def test_a_step_on_a_thread_of_another_step_keeps_its_place_in_the_order(shop):
+    failures = {0}
+
+    @shop.app.task
+    def work() -> None:
+        job, bill = current_job(), shop.app.topic("numbers", int)
+        job.send_on_ack(bill, 1)
+        with ThreadPoolExecutor(1) as pool:
+            job.step("outer", lambda: pool.submit(job.step, "inner", partial(job.send_on_ack, bill, 2)).result())
+        fail_once(failures, 0)
+
+    shop.app.topic("numbers", int).handler("s", concurrency=1)(lambda job: shop.billed.append(job.data))
+    assert shop.finish(work.send(), 1).state == "succeeded" and shop.billed == [1, 2]
 
 
 def test_a_thread_that_works_beside_a_step_sends_once(shop):

@@ -4,6 +4,8 @@
 - `LANGUAGE.hold` runs until the file `until` exists, and returns its language.
 - `LANGUAGE.ping` has no arguments, and returns its language. After a deployment it also takes `dry_run`.
 
+With the variable `RESUMES`, each also serves `resume`, which sends beside steps and saves, and fails in its first run.
+
 Without an argument, a program works. Otherwise it takes a list of steps, and then reports the result of each. A step
 sends a job of any language's `task`, or names one by its `id`. It first waits for the file `after`, if it has one.
 
@@ -15,11 +17,12 @@ import json
 import sys
 from collections import Counter
 
+import millpond
 import pytest
 
 from harness import CLIENTS, wait_until
 from http_support import Api
-from sdk_support import RUST_PROGRAMS, environment, rust_environment
+from sdk_support import RUST_PROGRAMS, environment, rust_environment, stored
 
 SOURCES = CLIENTS / "languages"
 COMMANDS = {
@@ -29,6 +32,7 @@ COMMANDS = {
 }
 LANGUAGES = list(COMMANDS)
 PAYLOADS = json.loads((SOURCES / "payloads.json").read_text())
+VECTORS = json.loads((SOURCES / "stored-sends.json").read_text())
 QUEUE = "/v1/topics/tasks/subscriptions/run"
 
 
@@ -130,6 +134,34 @@ def test_an_idempotency_key_stores_one_job_of_each_task_whichever_languages_send
         assert [sent["id"] for sent in sends] == ids(worker, "ran") * 3
         assert sorted(sent["duplicate"] for sent in sends) == [False, True, True]
     assert team.ledger()["entered"] == 3
+
+
+def stored_sends(team, job):
+    saved = team.api.ok("GET", f"/v1/messages/state?id={job.id}")["saved"]
+    return {one["name"]: one["value"] for one in saved if one["name"].startswith("millpond:sends:")}
+
+
+@pytest.mark.parametrize("first", LANGUAGES)
+def test_a_library_stores_its_frozen_vectors_and_each_language_resumes_from_them(broker, programs, first):
+    team = Team(programs, broker)
+    resume = millpond.App(broker.url).queue("resumes").task(lambda padding: None, name="resume", remote=True)
+    worker = team.start(first, RESUMES="1")
+    jobs, large = {language: resume.send(0) for language in LANGUAGES}, resume.send(70_000)
+    assert {job.wait(60).state for job in [*jobs.values(), large]} == {"dead"}
+    assert {"fits": stored_sends(team, jobs[first]), "overflows": stored_sends(team, large)} == VECTORS[first]
+
+    for language in sorted(LANGUAGES, key=lambda one: one != first):
+        if language != first:
+            assert worker.stop() == 0
+            worker = team.start(language, RESUMES="1")
+        assert jobs[language].retry() and large.retry()
+        assert (jobs[language].wait(60).state, large.wait(60).state) == ("succeeded", "dead"), worker.log
+        # Only the library that has stored a message recognizes its repeat.
+        repeats = ["repeat"] * (1 if language == first else 2)
+        texts = [json.loads(one["payload"])["text"] for one in stored(team.api, "notes")]
+        assert sorted(texts) == sorted(["outside", "mail", "debounced", "follow-up", "part", "round", *repeats])
+        # The next worker must create the queue for the stored group.
+        team.api.ok("DELETE", "/v1/topics/notes?force=true")
 
 
 def test_a_kill_of_the_leader_loses_no_job_and_no_worker_runs_or_fails_a_foreign_one(cluster, programs, tmp_path):

@@ -14,6 +14,9 @@ import { Millpond, Reject, Release } from "millpond";
  * @property {{ app: string, id: string, run: string }} labels
  * @property {{ name: string, round: number }} [loop]
  * @property {object[]} [transaction]
+ * @property {Set<Promise<unknown>>} steps The running ones.
+ * @property {boolean} [isInStep]
+ * @property {boolean} [hasFailed]
  */
 
 const plan = JSON.parse(readFileSync(process.env.PLAN ?? "", "utf8"));
@@ -89,7 +92,9 @@ const operations = {
   block: (_, op) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, op.ms),
 
   async step(run, op, name) {
-    const value = await run.job.step(name, () => runFunction(run, op.body));
+    const step = run.job.step(name, () => runFunction({ ...run, isInStep: true }, op.body));
+    run.steps.add(step);
+    const value = await step.finally(() => run.steps.delete(step));
     write({ ...run.labels, kind: "step", name, value });
   },
 
@@ -117,14 +122,16 @@ const operations = {
       const row = { ...run.labels, kind: "compensated", is_signalled: run.job.signal.aborted, error: String(error) };
       if (error instanceof GaveUp) throw error;
       write(row);
-      await runBlock(run, op.on_error).catch(() => undefined);
+      await runBlock({ ...run, hasFailed: true }, op.on_error).catch(() => undefined);
       throw error;
     }
   },
 
   if: (run, op) => runBlock(run, run.labels.id.endsWith(op.suffix) ? op.body : []),
 
-  async send({ job, labels, tasks }, op, name) {
+  async send({ job, labels, tasks, steps, isInStep, hasFailed }, op, name) {
+    // A running step keeps what is sent beside it, so the manual says to wait if a retry may not repeat the call.
+    if (!isInStep && (op.varies || hasFailed)) while (steps.size > 0) await Promise.allSettled(steps);
     const id = `${labels.id}/${name}`;
     const after = Array.from({ length: op.parts ?? 0 }, (_, number) => tasks.part.message({ id: `${id}/${number}` }));
     const timing = op.varies === "time" ? { at: new Date(Date.now() + op.delay_ms) } : { delay: `${op.delay_ms}ms` };
@@ -166,7 +173,7 @@ for (const spec of plan.apps) {
     if (!task.is_deployed) continue;
     tasks[name].work((job) => {
       const labels = { app: spec.queue, id: job.data.id, run: `${plan.worker}-${runs++}` };
-      return handle({ job, tasks, labels }, task.body);
+      return handle({ job, tasks, labels, steps: new Set() }, task.body);
     });
   }
   if (spec.on_dead) {

@@ -1,11 +1,9 @@
 //! The jobs that wait for an attempt's ack, including those whose calls this attempt skips.
 //!
 //! Code outside steps runs again, so its jobs are not stored. A step stores those that were made inside it, and a save those
-//! since the attempt first read its name. That name is their *owner*, and every later ack has them. A save of a name that the
-//! attempt has not read stores all jobs, but those are sent only if a later attempt reads the name.
+//! since the attempt first read its name. That name is their *owner*, and every later ack has them.
 //!
-//! A stored job rejoins the order where the attempt reaches its owner. One that the attempt makes again takes the place of its
-//! stored twin. Twins are equal and have the same position, which tells steps and the rounds of a loop apart.
+//! The rules and the digests are frozen. `docs/internals/libraries.md` has all of them, and the tables that pin them.
 
 pub(super) mod step_calls;
 pub(super) mod stored_sends;
@@ -46,15 +44,15 @@ pub(super) struct AckSends {
     /// A hash of each value that this attempt has read or saved, except those of steps.
     position: BTreeMap<String, u64>,
     /// By identity, the stored jobs that this attempt has not made again.
-    twins: HashMap<String, Vec<SendId>>,
+    stored_copies: HashMap<String, Vec<SendId>>,
     by_part_key: HashMap<Bytes, Vec<SendId>>,
     /// For each name that was saved without a read, the jobs that its read would add.
     if_read: BTreeMap<String, Vec<SendId>>,
     /// Those of the names whose jobs did not fit.
     lost_if_read: BTreeSet<String>,
     /// The fingerprints of the jobs without an owner that earlier attempts have made, and this one has not.
-    unrepeated: Vec<String>,
-    /// The mark of an earlier attempt, until this one has made all the jobs that it stands for.
+    left_out: Vec<String>,
+    /// The overflow record of an earlier attempt, until this one has made all the jobs that it stands for.
     missing: Option<Value>,
     /// At least the size of the ack. It saves counting at each call.
     totals: Totals,
@@ -104,13 +102,13 @@ impl AckSends {
         let (stored, earlier) = StoredSends::restore(values)?;
         let restored = |job| AckSend { job, owner: Some(Owner::Unknown), ..AckSend::default() };
         let all = earlier.jobs.into_iter().map(restored).collect();
-        let mut sends = Self { all, missing: earlier.mark, stored, ..Self::default() };
+        let mut sends = Self { all, missing: earlier.overflow, stored, ..Self::default() };
         for note in earlier.notes {
             sends.restore_note(note);
         }
         for id in 0..sends.all.len() {
             let identity = stored_form::identity(&sends.all[id].job);
-            sends.twins.entry(identity).or_default().push(id);
+            sends.stored_copies.entry(identity).or_default().push(id);
             if sends.all[id].owner.is_some() {
                 sends.count(id);
             }
@@ -129,10 +127,12 @@ impl AckSends {
             self.read_at.insert(name.to_owned(), now);
         }
         for id in self.if_read.get(name).cloned().unwrap_or_default() {
+            let has_failed =
+                self.is_dropped(id) || self.calls.is_beside_failure(&self.all[id].scope);
             // The others were made by code that is running again.
-            if self.all[id].owner.is_none() && (self.all[id].made_at == 0 || self.is_dropped(id)) {
+            if self.all[id].owner.is_none() && (self.all[id].made_at == 0 || has_failed) {
                 self.all[id].owner = Some(Owner::Name(name.to_owned()));
-                note_repeat(&mut self.unrepeated, &self.all[id]);
+                note_repeat(&mut self.left_out, &self.all[id]);
             }
         }
         self.reach(name, scope);
@@ -163,7 +163,7 @@ impl AckSends {
         }
     }
 
-    pub fn begin_step(&mut self, name: &str, outer: Option<CallId>) -> CallId {
+    pub fn begin_step(&mut self, name: &str, outer: Scope) -> CallId {
         // Until now, work that outlives a failed call could still have saved a position after its jobs.
         self.remove(|sends, id| {
             sends.is_dropped(id)
@@ -183,21 +183,21 @@ impl AckSends {
     /// Adds a job, unless an earlier attempt has added it or the broker would drop it for its part key.
     pub fn add(&mut self, mut job: JobTree, scope: Scope) -> Result<(), WireError> {
         let open = self.calls.open(&scope);
-        job.position = self.position_in(open.filter(|_| !scope.is_guess));
+        job.position = self.position_in(open);
         // A finished step may have left work running, which a later attempt does not start.
         let finished = scope.inside.filter(|_| open.is_none());
         let owner = finished.map(|call| Owner::Name(self.calls[call].name.clone()));
         let send = AckSend { job, owner, ..AckSend::default() };
-        if let Some(twin) = self.take_twin(&send) {
-            if let Some(place) = self.waiting.iter().position(|id| *id == twin) {
+        if let Some(copy) = self.take_stored_copy(&send) {
+            if let Some(place) = self.waiting.iter().position(|id| *id == copy) {
                 self.waiting.remove(place);
-                self.append(twin, scope);
+                self.append(copy, scope);
             }
         } else if !self.repeats_part_key(&send.job, &scope) {
             self.check_room(&send.job)?;
             self.all.push(send);
             self.append(self.all.len() - 1, scope);
-            self.match_mark();
+            self.match_overflow();
         }
         Ok(())
     }
@@ -216,7 +216,7 @@ impl AckSends {
             }
         }
         self.calls.end(call, CallState::Finished);
-        let mut owned = self.prepare_save(&name, &Scope::inside(self.calls[call].outer)).owned;
+        let mut owned = self.prepare_save(&name, &self.calls[call].outer).owned;
         owned.extend(inside.iter().map(|id| (*id, self.calls[call].began_at)));
         SendsToStore { name, owned, if_read: None }
     }
@@ -278,12 +278,17 @@ impl AckSends {
 
     /// Returns how many jobs the ack lacks, of those that earlier attempts have made before their last save.
     pub fn left_out(&self) -> usize {
-        self.unrepeated.len()
+        self.left_out.len()
+    }
+
+    /// Returns how many of the ack's jobs a failed step may have made.
+    pub fn beside_failures(&self) -> usize {
+        self.order.iter().filter(|id| self.calls.is_beside_failure(&self.all[**id].scope)).count()
     }
 
     fn restore_note(&mut self, Note { name, sends, if_read, unstored }: Note) {
         let digits = unstored.as_bytes().chunks(FINGERPRINT_DIGITS);
-        self.unrepeated.extend(digits.map(|it| String::from_utf8_lossy(it).into_owned()));
+        self.left_out.extend(digits.map(|it| String::from_utf8_lossy(it).into_owned()));
         let Some(ranges) = sends else {
             self.lost_if_read.extend(if_read.then_some(name));
             return;
@@ -337,14 +342,14 @@ impl AckSends {
     }
 
     /// A call that repeats one without an owner must not take the place of an equal job that has one.
-    fn take_twin(&mut self, send: &AckSend) -> Option<SendId> {
-        let is_repeat = note_repeat(&mut self.unrepeated, send);
-        if self.twins.is_empty() {
+    fn take_stored_copy(&mut self, send: &AckSend) -> Option<SendId> {
+        let is_repeat = note_repeat(&mut self.left_out, send);
+        if self.stored_copies.is_empty() {
             return None;
         }
-        let twins = self.twins.get_mut(&stored_form::identity(&send.job))?;
-        let place = twins.iter().position(|id| !is_repeat || self.all[*id].owner_name().is_none());
-        Some(twins.remove(place?))
+        let copies = self.stored_copies.get_mut(&stored_form::identity(&send.job))?;
+        let place = copies.iter().position(|id| !is_repeat || self.all[*id].owner_name().is_none());
+        Some(copies.remove(place?))
     }
 
     fn check_room(&mut self, job: &JobTree) -> Result<(), WireError> {
@@ -356,12 +361,13 @@ impl AckSends {
         })
     }
 
-    fn match_mark(&mut self) {
-        let Some(count) = self.missing.as_ref().and_then(|mark| mark["count"].as_u64()) else {
+    fn match_overflow(&mut self) {
+        let Some(count) = self.missing.as_ref().and_then(|overflow| overflow["count"].as_u64())
+        else {
             return;
         };
         let latest = &self.order[self.order.len().saturating_sub(count as usize)..];
-        if latest.len() as u64 == count && self.mark_of(latest) == self.missing {
+        if latest.len() as u64 == count && self.overflow_of(latest) == self.missing {
             self.missing = None;
             for id in latest {
                 self.all[*id].owner = Some(Owner::Unknown);
@@ -369,7 +375,7 @@ impl AckSends {
         }
     }
 
-    /// Stores as much as fits: all jobs, or those that have an owner, or else a mark.
+    /// Stores as much as fits: all jobs, or those that have an owner, or else an overflow record.
     fn write(&mut self, bytes_free: usize) {
         let known = || self.waiting.iter().chain(&self.order).copied();
         let is_owned = |id: &SendId| self.all[*id].owner.is_some();
@@ -391,8 +397,8 @@ impl AckSends {
         let lost = self.lost_if_read.iter().chain(if_read.keys());
         let notes = self.notes_on(&owned, &BTreeMap::new(), lost, &unsure);
         if !self.stored.replace(&Vec::from_iter(owned.iter().map(json)), &notes, bytes_free) {
-            let mark = self.mark_of(&kept);
-            self.stored.replace_with_mark(mark);
+            let overflow = self.overflow_of(&kept);
+            self.stored.replace_with_overflow(overflow);
         }
     }
 
@@ -431,7 +437,7 @@ impl AckSends {
     }
 
     fn unstored_note(&self, unsure: &BTreeSet<SendId>) -> Option<Note> {
-        let mut all = Vec::from_iter(self.unrepeated.iter().map(String::as_str));
+        let mut all = Vec::from_iter(self.left_out.iter().map(String::as_str));
         for id in &self.order {
             let send = &self.all[*id];
             let is_in_step = self.calls.open(&send.scope).is_some();
@@ -444,7 +450,7 @@ impl AckSends {
     }
 
     /// The digest is a sum of hashes, so the order of the jobs does not matter.
-    fn mark_of(&self, ids: &[SendId]) -> Option<Value> {
+    fn overflow_of(&self, ids: &[SendId]) -> Option<Value> {
         let hash_of = |id: &SendId| hash(stored_form::identity(&self.all[*id].job).into_bytes());
         let digest = ids.iter().map(hash_of).reduce(u64::wrapping_add)?;
         Some(json!({ "count": ids.len(), "digest": format!("{digest:016x}") }))
@@ -471,7 +477,7 @@ impl AckSends {
     fn repeats_part_key(&self, job: &JobTree, scope: &Scope) -> bool {
         let others = job.part_key.as_ref().and_then(|key| self.by_part_key.get(key));
         let mut others = others.into_iter().flatten().map(|id| &self.all[*id]);
-        others.any(|other| other.owner.is_some() || other.scope.inside == scope.inside)
+        others.any(|other| other.owner.is_some() || other.scope == *scope)
     }
 
     fn without_repeated_keys(&self, ids: impl Iterator<Item = SendId>) -> Vec<SendId> {
@@ -532,9 +538,9 @@ impl Totals {
 }
 
 /// Ticks off the job's fingerprint. Returns false if it is not among these.
-fn note_repeat(unrepeated: &mut Vec<String>, send: &AckSend) -> bool {
-    let place = unrepeated.iter().position(|it| it == send.fingerprint());
-    place.map(|place| unrepeated.remove(place)).is_some()
+fn note_repeat(left_out: &mut Vec<String>, send: &AckSend) -> bool {
+    let place = left_out.iter().position(|it| it == send.fingerprint());
+    place.map(|place| left_out.remove(place)).is_some()
 }
 
 /// FNV-1a with a rotation, which mixes the last bytes too. The standard hasher may change with the compiler.
@@ -574,7 +580,7 @@ mod tests {
     fn a_step_that_is_called_again_after_its_save_began_keeps_its_part() {
         let mut sends = AckSends::default();
         for queue in ["first", "second"] {
-            let call = sends.begin_step("s", None);
+            let call = sends.begin_step("s", Scope::default());
             let part_key = Some(Bytes::from_static(b"key"));
             let job = JobTree { queue: queue.to_owned(), part_key, ..JobTree::default() };
             sends.add(job, Scope::inside(Some(call))).unwrap();

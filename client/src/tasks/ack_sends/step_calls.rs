@@ -9,7 +9,7 @@ pub(in crate::tasks) struct CallId(usize);
 
 pub(in crate::tasks) struct StepCall {
     pub name: String,
-    pub outer: Option<CallId>,
+    pub outer: Scope,
     /// A reading of the clock of the attempt's sends.
     pub began_at: u64,
     pub state: CallState,
@@ -24,13 +24,11 @@ pub(in crate::tasks) enum CallState {
 }
 
 /// The steps that a send or a save is made for.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(in crate::tasks) struct Scope {
     pub inside: Option<CallId>,
-    /// The steps that a spawned task may be working for, if that is unclear. Each stores its jobs, and none drops them.
+    /// The running steps, if the caller's step is unknown. Each stores its jobs, and none drops them.
     beside: Vec<CallId>,
-    /// A spawned task may only be running at the same time as `inside`, and then repeats its calls elsewhere in a retry.
-    pub is_guess: bool,
 }
 
 #[derive(Default)]
@@ -63,7 +61,7 @@ impl StepCalls {
         self.handler = Some(Caller::current());
     }
 
-    pub fn begin(&mut self, name: &str, outer: Option<CallId>, began_at: u64) -> CallId {
+    pub fn begin(&mut self, name: &str, outer: Scope, began_at: u64) -> CallId {
         self.calls.push(StepCall {
             name: name.to_owned(),
             outer,
@@ -82,28 +80,31 @@ impl StepCalls {
         }
     }
 
-    /// Returns the scope of a caller that no step encloses. A spawned task or a thread works for the running steps.
-    pub fn guess_scope(&self) -> Scope {
+    /// Returns the scope of a caller that no step encloses. A spawned task or a thread may work for any running step.
+    pub fn scope_of_caller(&self) -> Scope {
         let caller = Caller::current();
         if Some(caller) == self.handler {
             return Scope::default();
         }
         let is_candidate =
             |id: &CallId| self[*id].state == CallState::Running && self[*id].caller != caller;
-        let running = Vec::from_iter((0..self.calls.len()).map(CallId).filter(is_candidate));
-        // A step that another task has started may belong to a sibling of the caller.
-        let latest = running.last().filter(|id| Some(self[**id].caller) == self.handler);
-        let latest = Scope { is_guess: true, ..Scope::inside(latest.copied()) };
-        match running.iter().all(|id| self.is_in(&latest, *id)) {
-            true => latest,
-            false => Scope { beside: running, ..Scope::default() },
-        }
+        let beside = (0..self.calls.len()).map(CallId).filter(is_candidate).collect();
+        Scope { inside: None, beside }
     }
 
     /// Returns true if the scope is in this call, at any depth, or beside it.
     pub fn is_in(&self, scope: &Scope, call: CallId) -> bool {
-        let mut enclosing = std::iter::successors(scope.inside, |id| self[*id].outer);
-        enclosing.any(|id| id == call) || scope.beside.contains(&call)
+        let Some(id) = scope.inside else {
+            return scope.beside.contains(&call);
+        };
+        let StepCall { outer, state, .. } = &self[id];
+        // Until a step has finished, it alone decides on its jobs, so the steps beside it do not count.
+        let has_outer = *state == CallState::Finished || outer.beside.is_empty();
+        id == call || (has_outer && self.is_in(outer, call))
+    }
+
+    pub fn is_beside_failure(&self, scope: &Scope) -> bool {
+        scope.beside.iter().any(|id| self[*id].state == CallState::Failed)
     }
 
     /// Returns the call that the scope is inside, unless that has finished.

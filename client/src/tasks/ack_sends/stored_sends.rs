@@ -3,7 +3,7 @@
 //! ```text
 //! millpond:sends:0, :1, ...         arrays of jobs in their stored form
 //! millpond:sends:index:0, :1, ...   arrays of notes, which say when each job is sent
-//! millpond:sends:incomplete         a mark, if the jobs did not fit; the arrays are then empty
+//! millpond:sends:incomplete         an overflow record, if the jobs did not fit; the arrays are then empty
 //! ```
 //!
 //! A job that no note mentions is always sent. Workers of 0.6.0 ignore the index, and only append jobs.
@@ -21,10 +21,10 @@ use crate::tasks::tree::JobTree;
 /// Starts the saved names that are not the application's.
 const PREFIX: &str = "millpond:sends:";
 const INDEX_PREFIX: &str = "millpond:sends:index:";
-const MARK: &str = "millpond:sends:incomplete";
+const OVERFLOW: &str = "millpond:sends:incomplete";
 /// A save writes only the chunks that have changed, so this bounds its cost in a loop.
 const CHUNK_BYTES: usize = 16 << 10;
-/// The broker allows a library 128 names beyond the job's own, and 1 KiB, which is enough for the mark.
+/// The broker allows a library 128 names beyond the job's own, and 1 KiB, which is enough for the overflow record.
 const CHUNKS_MAX: usize = 120;
 
 /// Returns true if a saved value with this name holds sends.
@@ -47,7 +47,7 @@ pub(in crate::tasks) struct EarlierSends {
     pub jobs: Vec<JobTree>,
     pub notes: Vec<Note>,
     /// Stands for jobs that did not fit.
-    pub mark: Option<Value>,
+    pub overflow: Option<Value>,
 }
 
 /// An item of the index. It has either a `name` or `unstored`.
@@ -76,9 +76,10 @@ impl StoredSends {
             std::mem::take(values).into_iter().partition(|(name, _)| is_reserved(name));
         let stored = Self { texts, unconfirmed: BTreeMap::new() };
         let mut earlier = EarlierSends::default();
-        // A Python worker of 0.6.0 may have put the mark under the name of a chunk.
-        if let Some(mark) = stored.texts.values().find(|text| text.starts_with('{')) {
-            earlier.mark = Some(serde_json::from_str(mark).map_err(|error| error.to_string())?);
+        // A Python worker of 0.6.0 may have put the overflow record under the name of a chunk.
+        if let Some(overflow) = stored.texts.values().find(|text| text.starts_with('{')) {
+            earlier.overflow =
+                Some(serde_json::from_str(overflow).map_err(|error| error.to_string())?);
             return Ok((stored, earlier));
         }
         for chunk in stored.chunks(PREFIX) {
@@ -109,8 +110,10 @@ impl StoredSends {
         fits
     }
 
-    pub fn replace_with_mark(&mut self, mark: Option<Value>) {
-        self.change(BTreeMap::from_iter(mark.map(|mark| (MARK.to_owned(), mark.to_string()))));
+    pub fn replace_with_overflow(&mut self, overflow: Option<Value>) {
+        self.change(BTreeMap::from_iter(
+            overflow.map(|overflow| (OVERFLOW.to_owned(), overflow.to_string())),
+        ));
     }
 
     /// Records that the [`unconfirmed`](Self::unconfirmed) values are durable.
@@ -125,7 +128,7 @@ impl StoredSends {
     fn change(&mut self, mut texts: BTreeMap<String, String>) {
         // No name can be deleted, so those that are no longer used get an empty value.
         for name in self.texts.keys() {
-            let empty = if name == MARK { "false" } else { "[]" };
+            let empty = if name == OVERFLOW { "false" } else { "[]" };
             texts.entry(name.clone()).or_insert_with(|| empty.to_owned());
         }
         let changed = texts.iter().filter(|(name, text)| self.texts.get(*name) != Some(text));

@@ -233,18 +233,25 @@ impl Router {
 
 /// Returns the jobs for the ack, or `None` if an earlier attempt has made others that are lost.
 fn outputs_of(effects: &Effects) -> Option<Vec<JobTree>> {
-    let (jobs, count) = {
+    let (jobs, count, beside_failures) = {
         let sends = &effects.state.lock().sends;
         if sends.is_incomplete() {
             return None;
         }
-        (sends.jobs().into_iter().cloned().collect(), sends.left_out())
+        (sends.jobs().into_iter().cloned().collect(), sends.left_out(), sends.beside_failures())
     };
     if count > 0 {
         tracing::warn!(
             count,
             "a job ends without jobs that an earlier attempt passed to send_on_ack, because this attempt has not made the \
              same calls; to keep a job across attempts, send it inside a step"
+        );
+    }
+    if beside_failures > 0 {
+        tracing::warn!(
+            count = beside_failures,
+            "a job sends jobs that a spawned task passed to send_on_ack while a failed step was running; to let a step drop \
+             them, send them from the step's own future or from job.spawn_blocking"
         );
     }
     Some(jobs)

@@ -309,6 +309,13 @@ class Job(Content, Generic[T]):
                 self,
                 count,
             )
+        if count := self._sends().count_beside_failures():
+            log.warning(
+                "%r sends %d messages that a thread gave to send_on_ack while a failed step was running; to let a step "
+                "drop the messages of its threads, start them with contextvars.copy_context().run",
+                self,
+                count,
+            )
         return self._sends().added_to(ack)
 
     def _check_sends(self) -> None:

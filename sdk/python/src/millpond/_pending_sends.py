@@ -1,12 +1,24 @@
 """The messages that a job sends with its ack, including those whose calls this run skips.
 
-Code outside steps runs again, so its messages are not stored. A step stores those that were made inside it, and a save
-those since the run first read its name. That name is their *owner*, and every later ack has them. A save of a name that
-the run has not read stores all messages, but those go out only if a later run reads the name.
+1. Code outside steps runs again, so its messages are not stored.
+2. A step stores the messages made inside it, and a save those made since the run first read that name.
 
-A stored message rejoins the order where the run reaches its owner. One that the run makes again takes the place of its
-stored twin. Twins are equal and have the same `position`, which is a digest of their step's name and of the plain
-values that their run had read or saved. That tells the rounds of a loop apart.
+    job.send_on_ack(charges, price())                   # not stored: a retry sends its own price
+    job.step("mail", lambda: job.send_on_ack(mails, 7)) # stored with "mail": a retry skips the call
+    for page in range(job.saved("page", 0), 3):
+        job.send_on_ack(pages, page)                    # stored with "page" by the next line
+        job.save("page", page + 1)
+
+If the first run fails between the send and the save of page 1, it has stored the mail and page 0. The retry makes its
+own charge, gets the mail where it skips "mail" and page 0 where it reads "page", and makes pages 1 and 2.
+
+    owner           the name that has stored a message, here "mail" or "page". Every later ack has such a message.
+    position        a digest of the step's name and of the values that the run had read or saved at a send. A call that
+                    repeats a stored message at its position replaces that *stored copy*, so it is sent once.
+    left out        a message without an owner that an earlier run made, and this one has not. The worker warns of it.
+    overflow record the count and a digest of messages that did not fit. A run that cannot repeat them fails the job.
+
+The rules and the digests are frozen. docs/internals/libraries.md has all of them, and the tables that pin them.
 """
 
 import hashlib
@@ -38,8 +50,7 @@ class StepCall:
     """One call of a step's function. A step that has failed may have another."""
 
     name: str
-    outer: "StepCall | None"
-    has_job_context: bool
+    outer: "Scope"
     began_at: int = 0
     state: Literal["running", "finished", "failed"] = "running"
 
@@ -49,15 +60,13 @@ class Scope(NamedTuple):
 
     inside: StepCall | None = None
     beside: tuple[StepCall, ...] = ()
-    """The steps that a thread may be working for, if that is unclear. Each stores its messages, and none drops them."""
-    is_guess: bool = False
-    """A thread may only be running at the same time as `inside`, and then repeats its calls elsewhere in a retry."""
+    """The running steps, if the caller's step is unknown. Each stores its messages, and none drops them."""
 
     def has(self, step: StepCall) -> bool:
-        one = self.inside
-        while one and one is not step:
-            one = one.outer
-        return one is step or step in self.beside
+        if not (one := self.inside):
+            return step in self.beside
+        # Until a step has finished, it alone decides on its messages, so the steps beside it do not count.
+        return one is step or ((one.state == "finished" or not one.outer.beside) and one.outer.has(step))
 
 
 OUTSIDE_STEPS = Scope()
@@ -85,6 +94,10 @@ class Send:
     def is_dropped(self) -> bool:
         step = self.scope.inside
         return self.owner is None and step is not None and step.state == "failed"
+
+    @property
+    def is_beside_failure(self) -> bool:
+        return any(step.state == "failed" for step in self.scope.beside)
 
     @property
     def open_step(self) -> StepCall | None:
@@ -126,17 +139,17 @@ class PendingSends:
         self._sends: list[Send] = []
         self._waiting: list[Send] = []
         """The stored messages that this run has neither reached nor made again."""
-        self._twins: defaultdict[bytes, list[Send]] = defaultdict(list)
+        self._stored_copies: defaultdict[bytes, list[Send]] = defaultdict(list)
         """By identity, the stored messages that this run has not made again."""
         self._by_part_key: defaultdict[str, list[Send]] = defaultdict(list)
         self._if_read: dict[str, list[Send]] = {}
         """For each name that was saved without a read, the messages that its read would add."""
         self._lost_if_read: set[str] = set()
         """Those of the names whose messages did not fit."""
-        self._unrepeated = Counter[str]()
+        self._left_out = Counter[str]()
         """The fingerprints of the messages without an owner that earlier runs have made, and this one has not."""
-        self._missing = self._stored.mark
-        """The mark of an earlier run, until this one has made all the sends that it stands for."""
+        self._missing = self._stored.overflow
+        """The overflow record of an earlier run, until this one has made all the sends that it stands for."""
         self._has_groups = False
         self._messages_max = 0
         """At least the number of the ack's messages. It saves counting them at each call."""
@@ -150,7 +163,7 @@ class PendingSends:
                 self._position[name] = _digest_of([name, self._earlier[name]])
             for send in self._if_read.get(name, ()):
                 # The others were made by code that is running again.
-                if send.owner is None and (not send.made_at or send.is_dropped):
+                if send.owner is None and (not send.made_at or send.is_dropped or send.is_beside_failure):
                     send.owner = name
                     self._note_repeat(send)
             self._reach(name, scope)
@@ -192,23 +205,22 @@ class PendingSends:
         send = Send(encoded, destinations, is_group, fields.get("part_key"), "", scope)
         with self._lock:
             step = send.open_step
-            name = step.name if step and not scope.is_guess else ""
-            values = b"".join(sorted(self._position.values())) + name.encode()
+            values = b"".join(sorted(self._position.values())) + (step.name.encode() if step else b"")
             send.position = hashlib.sha256(values).hexdigest()[:16] if values else ""
-            if twin := self._take_twin(send):
-                twin.encoded = encoded
-                twin.destinations = destinations
-                if twin in self._waiting:
-                    self._waiting.remove(twin)
-                    self._append(twin, scope)
-                return twin
+            if copy := self._take_stored_copy(send):
+                copy.encoded = encoded
+                copy.destinations = destinations
+                if copy in self._waiting:
+                    self._waiting.remove(copy)
+                    self._append(copy, scope)
+                return copy
             if scope.inside and not step:
                 # The step has left a task running, which a later run does not start.
                 send.owner = scope.inside.name
             if not self._repeats_part_key(send):
                 self._check_room_for(send)
                 self._append(send, scope)
-                self._match_mark()
+                self._match_overflow()
             return send
 
     def check_sendable(self) -> None:
@@ -245,7 +257,11 @@ class PendingSends:
 
     def count_left_out(self) -> int:
         """Returns how many messages the ack lacks, of those that earlier runs have made before their last save."""
-        return self._unrepeated.total()
+        return self._left_out.total()
+
+    def count_beside_failures(self) -> int:
+        """Returns how many of the ack's messages a failed step may have made."""
+        return sum(one.is_beside_failure for one in self._sends)
 
     def added_to(self, ack: Outcome) -> Outcome:
         with self._lock:
@@ -271,7 +287,7 @@ class PendingSends:
         for note in self._stored.notes:
             if digits := note.get("unstored"):
                 starts = range(0, len(digits), FINGERPRINT_DIGITS)
-                self._unrepeated.update(digits[at : at + FINGERPRINT_DIGITS] for at in starts)
+                self._left_out.update(digits[at : at + FINGERPRINT_DIGITS] for at in starts)
             elif "sends" not in note:
                 self._lost_if_read.add(note["name"])
             else:
@@ -281,13 +297,13 @@ class PendingSends:
                 if note.get("if_read"):
                     self._if_read[note["name"]] = named
         for send in sends:
-            self._twins[send.identity].append(send)
+            self._stored_copies[send.identity].append(send)
             self._count(send)
             (self._sends if send.owner == _NO_NAME else self._waiting).append(send)
 
     def _is_incomplete(self) -> bool:
         """Returns whether the ack needs messages that did not fit. Their record stays until they are made again."""
-        return bool(self._missing or (self._unrepeated and not self._lost_if_read.isdisjoint(self._read_at)))
+        return bool(self._missing or (self._left_out and not self._lost_if_read.isdisjoint(self._read_at)))
 
     def _tick(self) -> int:
         self._clock += 1
@@ -311,26 +327,26 @@ class PendingSends:
             for send in reached:
                 self._append(send, scope)
 
-    def _take_twin(self, send: Send) -> Send | None:
+    def _take_stored_copy(self, send: Send) -> Send | None:
         """A call that repeats one without an owner must not take the place of an equal message that has one."""
         is_repeat = self._note_repeat(send)
-        twins = self._twins.get(send.identity, []) if self._twins else []
-        if twin := next((one for one in twins if not (is_repeat and one.owner)), None):
-            twins.remove(twin)
-        return twin
+        copies = self._stored_copies.get(send.identity, []) if self._stored_copies else []
+        if copy := next((one for one in copies if not (is_repeat and one.owner)), None):
+            copies.remove(copy)
+        return copy
 
     def _note_repeat(self, send: Send) -> bool:
-        if not self._unrepeated or send.fingerprint not in self._unrepeated:
+        if not self._left_out or send.fingerprint not in self._left_out:
             return False
-        self._unrepeated[send.fingerprint] -= 1
-        if not self._unrepeated[send.fingerprint]:
-            del self._unrepeated[send.fingerprint]
+        self._left_out[send.fingerprint] -= 1
+        if not self._left_out[send.fingerprint]:
+            del self._left_out[send.fingerprint]
         return True
 
     def _repeats_part_key(self, send: Send) -> bool:
         """A message of another step does not count before it is stored, because that step may still fail."""
         others = self._by_part_key.get(send.part_key, []) if send.part_key is not None else []
-        return any(one.owner is not None or one.scope.inside is send.scope.inside for one in others)
+        return any(one.owner is not None or one.scope == send.scope for one in others)
 
     def _check_room_for(self, send: Send) -> None:
         if (send.is_group or self._has_groups) and self._messages_max + len(send.destinations) > ACK_MESSAGES_MAX:
@@ -338,8 +354,8 @@ class PendingSends:
             if sum(len(one.destinations) for one in sends) > ACK_MESSAGES_MAX:
                 raise too_many_messages("one ack")
 
-    def _match_mark(self) -> None:
-        if self._missing and _mark_of(latest := self._sends[-self._missing["count"] :]) == self._missing:
+    def _match_overflow(self) -> None:
+        if self._missing and _overflow_of(latest := self._sends[-self._missing["count"] :]) == self._missing:
             self._missing = None
             for send in latest:
                 send.owner = _NO_NAME
@@ -366,14 +382,14 @@ class PendingSends:
             self._lost_if_read.discard(name)
 
     def _write(self, bytes_free: int) -> None:
-        """Stores as much as fits: all messages, or those that have an owner, or else a mark."""
+        """Stores as much as fits: all messages, or those that have an owner, or else an overflow record."""
         known = self._waiting + self._sends
         owned = set(_without_repeated_keys([one for one in known if one.owner is not None]))
         if_read = {name: [one for one in sends if one.owner is None] for name, sends in self._if_read.items()}
         if_read = {name: sends for name, sends in if_read.items() if sends}
         unsure = {one for sends in if_read.values() for one in sends}
         unstored = [one for one in self._sends if one.owner is None and (one in unsure or not one.open_step)]
-        fingerprints = [*self._unrepeated.elements(), *(one.fingerprint for one in unstored)][-ACK_MESSAGES_MAX:]
+        fingerprints = [*self._left_out.elements(), *(one.fingerprint for one in unstored)][-ACK_MESSAGES_MAX:]
         last_notes = [{"unstored": "".join(fingerprints)}] if fingerprints else []
 
         def replace(sends: list[Send], if_read: dict[str, list[Send]], lost: set[str]) -> bool:
@@ -384,7 +400,7 @@ class PendingSends:
         if replace(kept, if_read, self._lost_if_read):
             return
         if not replace([one for one in kept if one in owned], {}, self._lost_if_read | if_read.keys()):
-            self._stored.replace_with_mark(_mark_of(kept))
+            self._stored.replace_with_overflow(_overflow_of(kept))
 
     def _outgoing(self) -> list[Send]:
         unreached = [one for one in self._waiting if one.owner is not None]
@@ -436,7 +452,7 @@ def _notes_on(sends: list[Send], if_read: dict[str, list[Send]]) -> list[Fields]
     return notes
 
 
-def _mark_of(sends: list[Send]) -> Fields:
+def _overflow_of(sends: list[Send]) -> Fields:
     """The digest is a sum, because threads and tasks may make the same sends in another order."""
     return {"count": len(sends), "digest": f"{sum(int.from_bytes(one.identity) for one in sends):x}"}
 

@@ -167,12 +167,7 @@ class SavedValues:
         """Returns the steps that the caller works for. A pool's thread lacks the context that would tell."""
         if step := self._enclosing_step():
             return Scope(step)
-        running = tuple(self._running)
-        if not running or self._has_job_context():
-            return OUTSIDE_STEPS
-        # A step without the context may belong to another thread of the caller's own pool.
-        latest = Scope(running[-1], is_guess=True)
-        return latest if running[-1].has_job_context and all(map(latest.has, running)) else Scope(beside=running)
+        return OUTSIDE_STEPS if self._has_job_context() else Scope(beside=tuple(self._running))
 
     def step_of(self, error: BaseException) -> str | None:
         """Returns the innermost step that `error` has left, or else one of its causes or members."""
@@ -236,7 +231,7 @@ class SavedValues:
                 raise _repeated(name)
             self._check_room(name, 0)
             self._steps.add(name)
-        step = None if name in self._texts else StepCall(name, self.scope().inside, self._has_job_context())
+        step = None if name in self._texts else StepCall(name, self.scope())
         if step:
             self._sends.begin_step(step)
         else:

@@ -22,11 +22,11 @@ from ._messages import SENDS_PREFIX, Fields
 FINGERPRINT_DIGITS = 8
 
 _INDEX_PREFIX = f"{SENDS_PREFIX}index:"
-_MARK = f"{SENDS_PREFIX}incomplete"
+_OVERFLOW = f"{SENDS_PREFIX}incomplete"
 _CHUNK_BYTES = 16 << 10
 """A save writes only the chunks that have changed, so this bounds its cost in a loop."""
 _CHUNKS_MAX = 120
-"""The broker allows a library 128 names beyond the job's own, and 1 KiB, which is enough for the mark."""
+"""The broker allows a library 128 names beyond the job's own, and 1 KiB, which is enough for the overflow record."""
 
 
 class StoredSends:
@@ -34,10 +34,10 @@ class StoredSends:
 
     def __init__(self, saved: list[Fields]) -> None:
         own = {entry["name"]: entry["value"] for entry in saved if entry["name"].startswith(SENDS_PREFIX)}
-        # A worker of 0.6.0 may have put the mark under the name of a chunk.
-        self.mark: Any = next((value for value in own.values() if value and not isinstance(value, list)), None)
-        self.messages = [] if self.mark else _joined(own, SENDS_PREFIX)
-        self.notes = [] if self.mark else _joined(own, _INDEX_PREFIX)
+        # A worker of 0.6.0 may have put the overflow record under the name of a chunk.
+        self.overflow: Any = next((value for value in own.values() if value and not isinstance(value, list)), None)
+        self.messages = [] if self.overflow else _joined(own, SENDS_PREFIX)
+        self.notes = [] if self.overflow else _joined(own, _INDEX_PREFIX)
         self._texts = {name: to_json(value) for name, value in own.items()}
         """The values once every save so far has ended."""
         self.unconfirmed: dict[str, bytes] = {}
@@ -53,8 +53,8 @@ class StoredSends:
             self._change(chunks)
         return fits
 
-    def replace_with_mark(self, mark: Fields) -> None:
-        self._change({_MARK: to_json(mark)} if mark["count"] else {})
+    def replace_with_overflow(self, overflow: Fields) -> None:
+        self._change({_OVERFLOW: to_json(overflow)} if overflow["count"] else {})
 
     def confirm(self, entries: list[Fields]) -> None:
         """Notes that the broker has stored these."""
@@ -64,7 +64,7 @@ class StoredSends:
 
     def _change(self, used: dict[str, bytes]) -> None:
         """No name can be deleted, so those that are no longer used get an empty value."""
-        texts = {name: b"false" if name == _MARK else b"[]" for name in self._texts} | used
+        texts = {name: b"false" if name == _OVERFLOW else b"[]" for name in self._texts} | used
         self.unconfirmed |= {name: text for name, text in texts.items() if self._texts.get(name) != text}
         self._texts = texts
 

@@ -80,7 +80,7 @@ export function exampleJob<T>(
     sendOnAck(topic, value, options = {}) {
       // This refuses what a real job would refuse.
       const [output, , codecs] = topic.output(value as never, options, {});
-      const send = sends.add(output, codecs, steps.enclosing);
+      const send = sends.add(output, codecs, steps.scope);
       const destination = "queue" in topic ? { topic: topic.queue, task: topic.name } : { topic: topic.name };
       const message = { ...destination, data: value, options };
       calls.push([message, send]);

@@ -133,6 +133,10 @@ const ABORT_MESSAGES: Record<AbortReason, string> = {
   shutdown: "the worker is stopping, and its drain timeout has passed",
 };
 
+const UNKNOWN_STEP =
+  "sendOnAck was called beside a step, but outside its async context, so its message is kept even if the step or " +
+  "the run fails; call it inside the step, with AsyncLocalStorage.bind for a callback, or after all steps have ended";
+
 /** The reason of a job's aborted signal. */
 export class JobAborted extends Error {
   override readonly name = "JobAborted";
@@ -319,7 +323,9 @@ export class RunningJob<T> extends ReceivedContent implements ActiveJob<T> {
       checked?.catch(() => undefined);
       throw new TypeError(`${problem}; put both on one cluster, or call send with an idempotencyKey made from job.id`);
     }
-    this.sends.add(output, codecs, this.steps?.enclosing);
+    const scope = this.steps?.scope ?? {};
+    this.sends.add(output, codecs, scope);
+    if (scope.beside) this.warnOnce?.(UNKNOWN_STEP);
     if ("queue" in topic) topic.checkOverrides(options);
     if (checked) (this.checks ??= []).push(checked);
   };

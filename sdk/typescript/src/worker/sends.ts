@@ -1,12 +1,9 @@
 // The messages that a job publishes with its ack, including those whose calls this run skips.
 //
 // Code outside steps runs again, so its messages are not stored. A step stores those that were made inside it, and a save
-// those since the run first read its name. That name is their owner, and every later ack has them. A save of a name that the
-// run has not read stores all messages, but those go out only if a later run reads the name.
+// those since the run first read its name. That name is their owner, and every later ack has them.
 //
-// A stored message rejoins the order where the run reaches its owner. One that the run makes again takes the place of its
-// stored twin. Twins are equal and have the same position, which is a digest of their step's name and of the plain values that
-// their run had read or saved. That tells the rounds of a loop apart.
+// The rules and the digests are frozen. docs/internals/libraries.md has all of them, and the tables that pin them.
 
 import { createHash } from "node:crypto";
 
@@ -20,7 +17,7 @@ import { BATCH_MAX, type MessageJson, messagesIn, REQUEST_BYTES_MAX, withDelays 
 import type { Output } from "../topic.js";
 import { Reject } from "./outcomes.js";
 import type { SavedJson } from "./protocol.js";
-import { type Mark, type Note, rangesOf, type StoredMessage, StoredSends } from "./stored-sends.js";
+import { type Overflow, type Note, rangesOf, type StoredMessage, StoredSends } from "./stored-sends.js";
 
 /** One call of a step's function. A step that has failed may have another. */
 export interface StepCall {
@@ -28,6 +25,13 @@ export interface StepCall {
   readonly outer: StepCall | undefined;
   readonly beganAt: number;
   state: "running" | "finished" | "failed";
+}
+
+/** The steps that a send is made for. */
+export interface Scope {
+  readonly step?: StepCall | undefined;
+  /** The running steps, if the caller's step is unknown. Each stores the message, and none drops it. */
+  readonly beside?: readonly StepCall[] | undefined;
 }
 
 /** One call of `sendOnAck`. Its times are readings of its run's clock. */
@@ -40,7 +44,7 @@ export interface Send {
   topics: string[];
   partKey: string | undefined;
   position: string | undefined;
-  step?: StepCall | undefined;
+  scope: Scope;
   /** When this run has made or reached it, or else 0. */
   madeAt: number;
   owner: string | undefined;
@@ -53,7 +57,7 @@ export interface Send {
 export type TargetOf = (topic: string, needsQueue: boolean) => Target;
 
 /** What a save stores. Each level needs less room than the one before. */
-type Extent = "all" | "owned" | "mark";
+type Extent = "all" | "owned" | "overflow";
 
 /** The owner of a stored message that the index does not mention. */
 const NO_NAME = "";
@@ -73,16 +77,16 @@ export class PendingSends {
   /** The stored messages that this run has neither reached nor made again. */
   #waiting: Send[] = [];
   /** By digest, the stored messages that this run has not made again. */
-  readonly #twins = new Map<string, Send[]>();
+  readonly #storedCopies = new Map<string, Send[]>();
   readonly #byPartKey = new Map<string, Send[]>();
   /** For each name that was saved without a read, the messages that its read would add. */
   readonly #ifRead = new Map<string, Send[]>();
   /** Those of the names whose messages did not fit. */
   readonly #lostIfRead = new Set<string>();
   /** The fingerprints of the messages without an owner that earlier runs have made, and this one has not. */
-  #unrepeated: string[] = [];
-  /** The mark of an earlier run, until this one has made all the messages that it stands for. */
-  #missing: Mark | undefined;
+  #leftOut: string[] = [];
+  /** The overflow record of an earlier run, until this one has made all the messages that it stands for. */
+  #missing: Overflow | undefined;
   /** At least the size of the ack. It saves counting at each call. */
   #totals = { count: 0, bytes: 0, topics: new Set<string>() };
   #extentMax: Extent = "all";
@@ -90,11 +94,11 @@ export class PendingSends {
   constructor(saved: readonly SavedJson[]) {
     this.#earlier = new Map(saved.filter(({ step }) => !step).map(({ name, value }) => [name, value]));
     this.#stored = new StoredSends(saved);
-    this.#missing = this.#stored.mark;
+    this.#missing = this.#stored.overflow;
     const sends = this.#stored.messages.map(restored);
     for (const note of this.#stored.notes) this.#restoreNote(note, sends);
     for (const send of sends) {
-      appendTo(this.#twins, digestOf(send), send);
+      appendTo(this.#storedCopies, digestOf(send), send);
       if (send.owner !== undefined) this.#count(send);
       (send.owner === NO_NAME ? this.#sends : this.#waiting).push(send);
     }
@@ -102,7 +106,7 @@ export class PendingSends {
 
   /** How many messages the ack lacks, of those that earlier runs have made before their last save. */
   get leftOut(): number {
-    return this.#unrepeated.length;
+    return this.#leftOut.length;
   }
 
   noteRead(name: string, step: StepCall | undefined): void {
@@ -110,7 +114,7 @@ export class PendingSends {
     if (this.#earlier.has(name) && !this.#position.has(name)) this.noteSave(name, this.#earlier.get(name));
     for (const send of this.#ifRead.get(name) ?? []) {
       // The others were made by code that is running again.
-      if (send.owner !== undefined || (send.madeAt > 0 && !isDropped(send))) continue;
+      if (send.owner !== undefined || (send.madeAt > 0 && !isDropped(send) && !isBesideFailure(send))) continue;
       send.owner = name;
       this.#noteRepeat(send);
     }
@@ -124,13 +128,13 @@ export class PendingSends {
 
   /** Puts the stored messages of a name into the order, because the run has read it or has skipped its step. */
   reach(name: string, step: StepCall | undefined): void {
-    for (const send of this.#waiting) if (send.owner === name) this.#append(send, step);
+    for (const send of this.#waiting) if (send.owner === name) this.#append(send, { step });
     this.#waiting = this.#waiting.filter(({ owner }) => owner !== name);
   }
 
   beginStep(name: string, outer: StepCall | undefined): StepCall {
     // Until now, work that outlives a failed call could still have saved a position after them.
-    const failed = new Set(this.#sends.filter((send) => isDropped(send) && send.step?.name === name));
+    const failed = new Set(this.#sends.filter((send) => isDropped(send) && send.scope.step?.name === name));
     if (failed.size > 0) {
       for (const send of [...this.#ifRead.values()].flat()) failed.delete(send);
       this.#sends = this.#sends.filter((send) => !failed.has(send));
@@ -139,7 +143,8 @@ export class PendingSends {
   }
 
   /** Adds a message, unless the group would drop it for its part key. Throws if every broker would refuse the ack. */
-  add(output: Output, codecs: DataCodec<unknown>[], step: StepCall | undefined): Send {
+  add(output: Output, codecs: DataCodec<unknown>[], scope: Scope): Send {
+    const { step } = scope;
     const message = JSON.parse(withDelays(output.json)) as MessageJson;
     const isLate = step?.state === "finished";
     const values = [...this.#position.values()].sort().join() + (step && !isLate ? step.name : "");
@@ -150,18 +155,18 @@ export class PendingSends {
       topics: messagesIn(message).map(({ topic }) => topic),
       partKey: output.partKey,
       position: values ? sha256(values).slice(0, 16) : undefined,
-      step,
+      scope,
       madeAt: 0,
       // The step has left work running, which a later run does not start.
       owner: isLate ? step.name : undefined,
       ownerReachedAt: 0,
     };
-    const twin = this.#takeTwin(send);
-    if (twin) {
-      twin.made = send.made;
-      if (this.#waiting.includes(twin)) this.#append(twin, step);
-      this.#waiting = this.#waiting.filter((one) => one !== twin);
-      return twin;
+    const copy = this.#takeStoredCopy(send);
+    if (copy) {
+      copy.made = send.made;
+      if (this.#waiting.includes(copy)) this.#append(copy, scope);
+      this.#waiting = this.#waiting.filter((one) => one !== copy);
+      return copy;
     }
     if (this.#repeatsPartKey(send)) return send;
     try {
@@ -171,8 +176,8 @@ export class PendingSends {
       for (const one of this.#outgoing()) this.#addToTotals(one);
       this.#checkRoom(send, message);
     }
-    this.#append(send, step);
-    this.#matchMark();
+    this.#append(send, scope);
+    this.#matchOverflow();
     return send;
   }
 
@@ -181,7 +186,8 @@ export class PendingSends {
    * the step's value, because an earlier request must not store them.
    */
   finishStep(step: StepCall): () => void {
-    const inside = this.#sends.filter((send) => isWithin(send.step, step) && mayStore(send, step));
+    const isFor = ({ scope }: Send) => isWithin(scope.step, step) || scope.beside?.includes(step);
+    const inside = this.#sends.filter((send) => isFor(send) && mayStore(send, step));
     step.state = "finished";
     const sinceRead = this.#readAt.has(step.name) ? this.prepareSave(step.name, step.outer) : undefined;
     return () => {
@@ -217,8 +223,8 @@ export class PendingSends {
 
   /** Stores less from now on, after a save was refused. Returns false if that frees nothing. */
   makeRoom(): boolean {
-    if (this.#extentMax === "mark" || !this.#stored.hasChunks) return false;
-    this.#extentMax = this.#extentMax === "all" ? "owned" : "mark";
+    if (this.#extentMax === "overflow" || !this.#stored.hasChunks) return false;
+    this.#extentMax = this.#extentMax === "all" ? "owned" : "overflow";
     return true;
   }
 
@@ -252,7 +258,7 @@ export class PendingSends {
 
   #restoreNote(note: Note, sends: Send[]): void {
     if ("unstored" in note) {
-      this.#unrepeated = note.unstored.match(new RegExp(`.{${FINGERPRINT_DIGITS}}`, "g")) ?? [];
+      this.#leftOut = note.unstored.match(new RegExp(`.{${FINGERPRINT_DIGITS}}`, "g")) ?? [];
     } else if (note.sends) {
       const named = note.sends.flatMap(([start, end]) => sends.slice(start, end));
       for (const send of named) send.owner = note.if_read ? undefined : note.name;
@@ -262,8 +268,8 @@ export class PendingSends {
     }
   }
 
-  #append(send: Send, step: StepCall | undefined): void {
-    send.step = step;
+  #append(send: Send, scope: Scope): void {
+    send.scope = scope;
     send.madeAt = send.ownerReachedAt = ++this.#clock;
     this.#sends.push(send);
     this.#count(send);
@@ -290,34 +296,36 @@ export class PendingSends {
   }
 
   /** A call that repeats one without an owner must not take the place of an equal message that has one. */
-  #takeTwin(send: Send): Send | undefined {
+  #takeStoredCopy(send: Send): Send | undefined {
     const isRepeat = this.#noteRepeat(send);
-    const twins = (this.#twins.size > 0 && this.#twins.get(digestOf(send))) || [];
-    const index = twins.findIndex(({ owner }) => !(isRepeat && owner));
-    return index < 0 ? undefined : twins.splice(index, 1)[0];
+    const copies = (this.#storedCopies.size > 0 && this.#storedCopies.get(digestOf(send))) || [];
+    const index = copies.findIndex(({ owner }) => !(isRepeat && owner));
+    return index < 0 ? undefined : copies.splice(index, 1)[0];
   }
 
   #noteRepeat(send: Send): boolean {
-    const index = this.leftOut > 0 ? this.#unrepeated.indexOf(fingerprintOf(send)) : -1;
-    if (index >= 0) this.#unrepeated.splice(index, 1);
+    const index = this.leftOut > 0 ? this.#leftOut.indexOf(fingerprintOf(send)) : -1;
+    if (index >= 0) this.#leftOut.splice(index, 1);
     return index >= 0;
   }
 
   /** A message of another step does not count before it is stored, because that step may still fail. */
-  #repeatsPartKey({ partKey, step }: Send): boolean {
+  #repeatsPartKey({ partKey, scope }: Send): boolean {
     const others = partKey === undefined ? undefined : this.#byPartKey.get(partKey);
-    return !!others?.some((one) => one.owner !== undefined || one.step === step);
+    return !!others?.some(
+      (one) => one.owner !== undefined || (one.scope.step === scope.step && one.scope.beside === scope.beside),
+    );
   }
 
-  #matchMark(): void {
+  #matchOverflow(): void {
     if (!this.#missing || this.#sends.length < this.#missing.count) return;
     const latest = this.#sends.slice(-this.#missing.count);
-    if (markOf(latest).digest !== this.#missing.digest) return;
+    if (overflowOf(latest).digest !== this.#missing.digest) return;
     this.#missing = undefined;
     for (const send of latest) send.owner = NO_NAME;
   }
 
-  /** Stores as much as fits: all messages, or those that have an owner, or else a mark. */
+  /** Stores as much as fits: all messages, or those that have an owner, or else an overflow record. */
   #write(): void {
     const known = [...this.#waiting, ...this.#sends];
     const owned = new Set(withoutRepeatedKeys(known.filter(({ owner }) => owner !== undefined)));
@@ -328,7 +336,7 @@ export class PendingSends {
     }
     const unsure = new Set([...ifRead.values()].flat());
     const unstored = this.#sends.filter((one) => one.owner === undefined && (unsure.has(one) || !openStepOf(one)));
-    const fingerprints = [...this.#unrepeated, ...unstored.map(fingerprintOf)].slice(-BATCH_MAX);
+    const fingerprints = [...this.#leftOut, ...unstored.map(fingerprintOf)].slice(-BATCH_MAX);
     const replace = (sends: Send[], conditions: Map<string, Send[]>, lost: Set<string>) => {
       const notes = [...notesOn(sends, conditions), ...[...lost].map((name) => ({ name, if_read: true }))];
       const last = fingerprints.length > 0 ? [{ unstored: fingerprints.join("") }] : [];
@@ -338,7 +346,8 @@ export class PendingSends {
     const kept = known.filter((send) => owned.has(send) || unsure.has(send));
     if (this.#extentMax === "all" && replace(kept, ifRead, this.#lostIfRead)) return;
     const lost = new Set([...this.#lostIfRead, ...ifRead.keys()]);
-    if (this.#extentMax === "mark" || !replace([...owned], new Map(), lost)) this.#stored.replaceWithMark(markOf(kept));
+    if (this.#extentMax === "overflow" || !replace([...owned], new Map(), lost))
+      this.#stored.replaceWithOverflow(overflowOf(kept));
   }
 
   #outgoing(): Send[] {
@@ -348,11 +357,15 @@ export class PendingSends {
 }
 
 /** @internal Returns true if the message's step has failed, and no save inside that has stored it. */
-export function isDropped({ owner, step }: Send): boolean {
-  return owner === undefined && step?.state === "failed";
+export function isDropped({ owner, scope }: Send): boolean {
+  return owner === undefined && scope.step?.state === "failed";
 }
 
-function openStepOf({ step }: Send): StepCall | undefined {
+function isBesideFailure({ scope }: Send): boolean {
+  return !!scope.beside?.some(({ state }) => state === "failed");
+}
+
+function openStepOf({ scope: { step } }: Send): StepCall | undefined {
   return step?.state === "finished" ? undefined : step;
 }
 
@@ -376,8 +389,8 @@ function giveTo(send: Send, name: string, reachedAt: number): void {
 function restored({ position, ...message }: StoredMessage): Send {
   const json = JSON.stringify(message);
   const topics = messagesIn(message).map(({ topic }) => topic);
-  const times = { madeAt: 0, ownerReachedAt: 0 };
-  return { json, bytes: byteLength(json), topics, partKey: message.part_key, position, owner: NO_NAME, ...times };
+  const unreached = { scope: {}, madeAt: 0, ownerReachedAt: 0 };
+  return { json, bytes: byteLength(json), topics, partKey: message.part_key, position, owner: NO_NAME, ...unreached };
 }
 
 function withoutRepeatedKeys(sends: Send[]): Send[] {
@@ -400,7 +413,7 @@ function appendTo(lists: Map<string, Send[]>, key: string, send: Send): void {
   if (!lists.get(key)?.push(send)) lists.set(key, [send]);
 }
 
-function markOf(sends: Send[]): Mark {
+function overflowOf(sends: Send[]): Overflow {
   return { count: sends.length, digest: sha256(sends.map(digestOf).sort().join()) };
 }
 
@@ -441,6 +454,6 @@ function sha256(text: string): string {
   return createHash("sha256").update(text).digest("hex");
 }
 
-function isJob({ header_list = [] }: MessageJson): boolean {
-  return header_list.some(({ name }) => name === TASK_HEADER);
+function isJob({ header_list = [], headers = {} }: StoredMessage): boolean {
+  return TASK_HEADER in headers || header_list.some(({ name }) => name === TASK_HEADER);
 }

@@ -17,7 +17,7 @@ import { parseWithin } from "../reports.js";
 import { isUsersValue } from "../stored.js";
 import { Reject } from "./outcomes.js";
 import type { SavedJson } from "./protocol.js";
-import type { PendingSends, StepCall } from "./sends.js";
+import type { PendingSends, Scope, StepCall } from "./sends.js";
 import { mayConcernBody } from "./settle.js";
 
 export interface StepOptions<R> {
@@ -62,7 +62,8 @@ export class Steps {
   readonly #saved = new Map<string, string>();
   /** The names that this run has used, and whether for a step. */
   readonly #used = new Map<string, boolean>();
-  readonly #running = new Set<string>();
+  /** Oldest first. Each change replaces the array, because sends keep it. */
+  #running: readonly StepCall[] = [];
   /** The calls that have not ended. None of these promises rejects. */
   readonly #calls = new Set<Promise<unknown>>();
   /** The step that each error has left first. */
@@ -86,7 +87,7 @@ export class Steps {
 
   readonly saved = (name: string, fallback?: unknown): unknown => {
     checkName(name);
-    this.#host.sends.noteRead(name, this.enclosing);
+    this.#host.sends.noteRead(name, this.#enclosing);
     const json = this.#saved.get(name);
     return json === undefined && fallback === undefined ? undefined : JSON.parse(json ?? JSON.stringify(fallback));
   };
@@ -96,10 +97,14 @@ export class Steps {
     return this.#sources.get(error);
   }
 
-  /** The step of this job that the running code is in, or has been started by. */
-  get enclosing(): StepCall | undefined {
-    const scope = runningStep.getStore();
-    return scope?.steps === this ? scope.call : undefined;
+  /**
+   * The steps that the running code sends for. A callback has the async context in which its stream or connection was
+   * opened. So code outside all steps, or left behind by one that has failed, may be working for any running step.
+   */
+  get scope(): Scope {
+    const step = this.#enclosing;
+    if (step && step.state !== "failed") return { step };
+    return step || this.#running.length > 0 ? { beside: this.#running } : {};
   }
 
   /** Begins another run, because the hook `around` may call the handler again. */
@@ -131,12 +136,12 @@ export class Steps {
     const saved = this.#saved.get(name);
     const { sends } = this.#host;
     if (saved !== undefined) {
-      sends.reach(name, this.enclosing);
+      sends.reach(name, this.#enclosing);
       return this.#decodeSaved(name, codec, saved);
     }
 
-    const call = sends.beginStep(name, this.enclosing);
-    this.#running.add(name);
+    const call = sends.beginStep(name, this.#enclosing);
+    this.#running = [...this.#running, call];
     this.#noteRunning();
     try {
       const value = await runningStep.run({ steps: this, call }, run);
@@ -158,7 +163,7 @@ export class Steps {
       if (!this.#saved.has(name)) this.#used.delete(name);
       throw error;
     } finally {
-      this.#running.delete(name);
+      this.#running = this.#running.filter((other) => other !== call);
       this.#noteRunning();
     }
   }
@@ -175,7 +180,13 @@ export class Steps {
       this.#refuseValue(name, error);
     }
     this.#host.sends.noteSave(name, JSON.parse(json));
-    await this.#store(name, json, false, this.#host.sends.prepareSave(name, this.enclosing));
+    await this.#store(name, json, false, this.#host.sends.prepareSave(name, this.#enclosing));
+  }
+
+  /** The step of this job that the running code is in, or has been started by. */
+  get #enclosing(): StepCall | undefined {
+    const scope = runningStep.getStore();
+    return scope?.steps === this ? scope.call : undefined;
   }
 
   /** The error that has decided this run. */
@@ -246,8 +257,7 @@ export class Steps {
   }
 
   #noteRunning(): void {
-    const [oldest] = this.#running;
-    if (!this.#host.checkAborted()) this.#host.noteStep(oldest);
+    if (!this.#host.checkAborted()) this.#host.noteStep(this.#running[0]?.name);
   }
 
   async #store(name: string, json: string, step: boolean, storeSends: () => void): Promise<void> {

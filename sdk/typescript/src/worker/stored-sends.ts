@@ -2,7 +2,7 @@
 //
 //   millpond:sends:0, :1, ...         arrays of messages as an ack has them
 //   millpond:sends:index:0, :1, ...   arrays of notes, which say when each message goes out
-//   millpond:sends:incomplete         a mark, if the messages did not fit; the arrays are then empty
+//   millpond:sends:incomplete         an overflow record, if the messages did not fit; the arrays are then empty
 //
 // A message that no note mentions always goes out. Workers of 0.6.0 ignore the index, and only append messages.
 
@@ -12,10 +12,11 @@ import type { MessageJson } from "../message.js";
 import { isUsersValue, SENDS_PREFIX } from "../stored.js";
 import type { SavedJson } from "./protocol.js";
 
-export type StoredMessage = MessageJson & { position?: string };
+/** Only the Rust client writes `headers`. */
+export type StoredMessage = MessageJson & { position?: string; headers?: Record<string, string> };
 
 /** Stands for messages that did not fit. */
-export interface Mark {
+export interface Overflow {
   count: number;
   digest: string;
 }
@@ -35,15 +36,15 @@ export type Note =
     };
 
 const INDEX_PREFIX = `${SENDS_PREFIX}index:`;
-const MARK_NAME = `${SENDS_PREFIX}incomplete`;
+const OVERFLOW_NAME = `${SENDS_PREFIX}incomplete`;
 /** A save writes only the chunks that have changed, so this bounds its cost in a loop. */
 const CHUNK_BYTES = 16 << 10;
-/** The broker allows a library 128 names beyond the job's own, and 1 KiB, which is enough for the mark. */
+/** The broker allows a library 128 names beyond the job's own, and 1 KiB, which is enough for the overflow record. */
 const CHUNKS_MAX = 120;
 
 /** @internal Holds what earlier runs have stored, and finds the values that a save must replace. */
 export class StoredSends {
-  readonly mark: Mark | undefined;
+  readonly overflow: Overflow | undefined;
   readonly messages: StoredMessage[];
   readonly notes: Note[];
   /** The values once the next save has succeeded, and those of them that the broker may lack. */
@@ -52,11 +53,11 @@ export class StoredSends {
 
   constructor(saved: readonly SavedJson[]) {
     const own = new Map(saved.filter((one) => !isUsersValue(one)).map(({ name, value }) => [name, value]));
-    // A Python worker of 0.6.0 may have put the mark under the name of a chunk.
-    const mark = [...own.values()].find((value) => value && !Array.isArray(value));
-    this.mark = mark ? { count: Infinity, digest: "", ...mark } : undefined;
-    this.messages = mark ? [] : (joined(own, SENDS_PREFIX) as StoredMessage[]);
-    this.notes = mark ? [] : (joined(own, INDEX_PREFIX) as Note[]);
+    // A Python worker of 0.6.0 may have put the overflow record under the name of a chunk.
+    const overflow = [...own.values()].find((value) => value && !Array.isArray(value));
+    this.overflow = overflow ? { count: Infinity, digest: "", ...overflow } : undefined;
+    this.messages = overflow ? [] : (joined(own, SENDS_PREFIX) as StoredMessage[]);
+    this.notes = overflow ? [] : (joined(own, INDEX_PREFIX) as Note[]);
     this.#texts = new Map([...own].map(([name, value]) => [name, JSON.stringify(value)]));
   }
 
@@ -65,7 +66,7 @@ export class StoredSends {
   }
 
   get hasChunks(): boolean {
-    return [...this.#texts].some(([name, text]) => name !== MARK_NAME && text !== "[]");
+    return [...this.#texts].some(([name, text]) => name !== OVERFLOW_NAME && text !== "[]");
   }
 
   /** Returns false, and changes nothing, if they would not fit any job. */
@@ -79,8 +80,8 @@ export class StoredSends {
     return true;
   }
 
-  replaceWithMark(mark: Mark): void {
-    this.#change(new Map(mark.count > 0 ? [[MARK_NAME, JSON.stringify(mark)]] : []));
+  replaceWithOverflow(overflow: Overflow): void {
+    this.#change(new Map(overflow.count > 0 ? [[OVERFLOW_NAME, JSON.stringify(overflow)]] : []));
   }
 
   /** Notes that the broker has stored `unconfirmed`. */
@@ -90,7 +91,7 @@ export class StoredSends {
 
   /** No name can be deleted, so those that are no longer used get an empty value. */
   #change(used: Map<string, string>): void {
-    const emptied = [...this.#texts.keys()].map((name) => [name, name === MARK_NAME ? "false" : "[]"] as const);
+    const emptied = [...this.#texts.keys()].map((name) => [name, name === OVERFLOW_NAME ? "false" : "[]"] as const);
     const texts = new Map<string, string>([...emptied, ...used]);
     for (const [name, text] of texts) if (this.#texts.get(name) !== text) this.#unconfirmed.set(name, text);
     this.#texts = texts;

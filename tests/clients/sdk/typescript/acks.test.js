@@ -1,6 +1,9 @@
 // The messages of `sendOnAck`: what a resumed job keeps of them, and how they are counted and timed.
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { Readable } from "node:stream";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -21,7 +24,8 @@ const range = (/** @type {number} */ count) => [...Array(count).keys()];
 const numbersOf = async (task) => (await collect(task.jobs())).map(({ data }) => data?.n).reverse();
 
 /** @typedef {string | { step?: string, do?: Call[], catch?: Call[], cancel?: Call[], thread?: Call[], together?: Call[][] }} Call */
-/** @type {{ patterns: { name: string, runs: Call[][], sent: string, warns?: boolean, dies?: boolean }[] }} */
+/** @typedef {{ sent: string, warns?: boolean, dies?: boolean }} Outcome */
+/** @type {{ patterns: (Outcome & { name: string, runs: Call[][], typescript?: Outcome })[] }} */
 const { patterns } = JSON.parse(readFileSync(new URL("../ack-sends.json", import.meta.url), "utf8"));
 
 /**
@@ -32,6 +36,7 @@ function interpreter(job, note) {
   /** @type {Record<string, ReturnType<typeof gate>>} */
   const events = {};
   const failure = new Error("the database has restarted");
+  const outsideSteps = AsyncLocalStorage.snapshot();
   const makeSimple = async (/** @type {string} */ call) => {
     const [verb, name = "", number = 0] = call.split(" ");
     if (verb === "send") job.sendOnAck(note, { name, text: "x".repeat(Number(number)) });
@@ -48,14 +53,15 @@ function interpreter(job, note) {
       if (typeof call === "string") await makeSimple(call);
       else if (call.step) await job.step(call.step, () => make(call.do));
       else if (call.together) await Promise.all(call.together.map(make));
-      else if (call.thread) await sleep(0).then(() => make(call.thread));
+      else if (call.thread) await outsideSteps(make, call.thread);
       else await assert.rejects(make(call.catch ?? call.cancel), failure);
     }
   };
   return make;
 }
 
-for (const { name, runs, sent, warns = false, dies = false } of patterns) {
+for (const { name, runs, typescript, ...outcome } of patterns) {
+  const { sent, warns = false, dies = false } = typescript ?? outcome;
   inEachMode(name, async ({ app, finish, warnings }) => {
     const [task, close] = [app.task("work", ONCE), app.task("close")];
     const note = app
@@ -75,6 +81,30 @@ for (const { name, runs, sent, warns = false, dies = false } of patterns) {
     assert.deepEqual([(await finish(job)).state, left], [dies ? "dead" : "succeeded", []]);
     const names = (await collect(note.jobs())).map(({ data }) => data?.name).reverse();
     assert.deepEqual([names.join(" "), warnings.some((text) => text.includes("ends without"))], [sent, warns]);
+  });
+}
+
+for (const origin of ["the handler", "a failed step"]) {
+  inEachMode(`a step keeps the sends of a stream that ${origin} has opened`, async ({ app, finish, warnings }) => {
+    const [task, bill] = [app.task("import", ONCE), app.queue("bills").task("bill", NUMBERED)];
+    let runs = 0;
+    task.work(async (job) => {
+      const [rows, wanted] = [new Readable({ objectMode: true, read() {} }), gate()];
+      const open = () => void wanted.opened.then(() => [0, 1, 2, null].forEach((row) => rows.push(row)));
+      if (origin === "the handler") open();
+      else await assert.rejects(job.step("open", () => (open(), Promise.reject(new Error("the login has failed")))));
+      await job.step("read", async () => {
+        rows.on("data", (n) => job.sendOnAck(bill, { n }));
+        await sleep(0).then(wanted.open);
+        await once(rows, "end");
+      });
+      if (runs++ === 0) throw new Error("the database has restarted");
+    });
+    const job = await task.send({});
+    assert.equal((await finish(job)).state, "dead");
+    await job.retry();
+    assert.deepEqual([(await finish(job)).state, await numbersOf(bill)], ["succeeded", range(3)]);
+    assert.equal(warnings.filter((text) => text.includes("outside its async context")).length, 1);
   });
 }
 

@@ -76,8 +76,9 @@ export async function ackAndPublish(
   try {
     await post().catch(async (error: unknown) => {
       if (!lacksTarget(toMillpondError(error))) throw error;
-      // The later entry for a topic wins, and that of a group also has its subscription.
-      const targets = [...outputs, ...outputs.flatMap((output) => output.targets ?? [])];
+      const inner = outputs.flatMap((output) => output.targets ?? []);
+      // The last target of a topic counts, so those that need its subscription go last.
+      const targets = [...outputs, ...inner, ...inner.filter(({ subscription }) => subscription)];
       await declareTargets(connection, [...new Map(targets.map((one) => [one.topic.name, one])).values()], warn);
       return post();
     });

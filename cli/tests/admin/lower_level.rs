@@ -76,13 +76,14 @@ fn the_api_level_rises_only_with_the_feature_level() {
     };
     let server = Server { listen: config.listen.to_string(), data, retry_on: &[3, 5, 6] };
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    for level in [6, 7] {
+    // Level 8 adds no field to any request.
+    for (level, before, after) in [(6, 5, 6), (7, 6, 7), (8, 7, 7)] {
         config.cluster.level_max = level;
         let broker = runtime.block_on(Broker::builder(config.clone()).start()).unwrap();
         server.wait_for("cluster status", |status| status["members"][0]["level_max"] == level);
-        assert_eq!(api_level(), level - 1);
+        assert_eq!(api_level(), before);
         server.good("cluster upgrade --yes");
-        assert_eq!(api_level(), level);
+        assert_eq!(api_level(), after);
         runtime.block_on(broker.shutdown()).unwrap();
     }
 }

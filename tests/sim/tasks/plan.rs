@@ -115,8 +115,8 @@ impl TasksPlan {
             self.first_level = Level::Outages;
             self.upgrade_at_us = rng.between(dusk_us, self.night_us.end);
         } else if self.upgrade_at_us == 0 && rng.percent(25) {
-            self.first_level = Level::Failures;
             self.upgrade_at_us = rng.between(dusk_us / 2, chaos_us);
+            self.first_level = *rng.pick(&[Level::Failures, Level::Holds]);
         }
     }
 

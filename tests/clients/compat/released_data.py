@@ -1,8 +1,9 @@
 """Archives a data directory that a release's binary and Python library write, and what it reports after a restart.
 
 The archive has `data/`, the jobs' IDs in `job-ids.json`, and the reports `report.json`, `job-report.json`,
-`task-report.json`, `flow-report.json` and `send-report.json`. Its timestamps lie a century ahead. A broker's time never
-goes back, so one that opens it continues from the last record, and no delay or history has ended, whatever the date.
+`task-report.json`, `flow-report.json`, `send-report.json` and `expiry-report.json`. `held/` has another broker's data
+and backups, which `hold-report.json` describes. The timestamps lie a century ahead. A broker's time never goes back, so
+one that opens an archive continues from the last record, and no delay or history has ended, whatever the date.
 
 docs/internals/releasing.md has the command.
 """
@@ -29,12 +30,14 @@ import millpond
 from harness import REPOSITORY, Broker, wait_until
 from http_support import Api
 from push_support import allowing
+from released_backups import Site, lose_segment
 from released_celery import CELERY_QUEUES, charge, fill_celery
 from released_flows import FLOW_QUEUES, fill_flows, report_flows
 from released_jobs import QUEUES, bill, fill_queue, report_queue
 from released_messages import FOREVER, ORIGIN, SOUGHT, TARGET, TOPICS, fill, path, report_all
 from released_sends import SEND_QUEUES, fill_sends, report_sends
 from released_tasks import TASK_QUEUES, fill_tasks, report_tasks
+from released_topics import EXPIRING_TOPICS, fill_expiring, report_expiring
 from releases import source_of, version_of
 
 # The flags of a packed segment, at byte 10 of its header. See `wal/src/format/segment.rs`.
@@ -108,6 +111,7 @@ def write(broker: Broker, delay_s: float) -> JobIds | None:
     ids[CELERY_QUEUES[0]] = fill_celery(broker, CELERY_QUEUES[0])
     ids[FLOW_QUEUES[0]] = fill_flows(broker, FLOW_QUEUES[0])
     ids[SEND_QUEUES[0]] = fill_sends(broker, SEND_QUEUES[0])
+    fill_expiring(broker, EXPIRING_TOPICS[0])
     during_seek(broker, TOPICS[0], delay_s / 4, lambda: start_snapshot(broker))
     fill(broker, TOPICS[1])
     ids[logged] = fill_queue(broker, logged)
@@ -115,6 +119,7 @@ def write(broker: Broker, delay_s: float) -> JobIds | None:
     ids[CELERY_QUEUES[1]] = fill_celery(broker, CELERY_QUEUES[1])
     ids[FLOW_QUEUES[1]] = fill_flows(broker, FLOW_QUEUES[1])
     ids[SEND_QUEUES[1]] = fill_sends(broker, SEND_QUEUES[1])
+    fill_expiring(broker, EXPIRING_TOPICS[1])
     during_seek(broker, TOPICS[1], delay_s, broker.kill)
 
     steps = re.findall(
@@ -158,20 +163,38 @@ def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
     return entry
 
 
+def copy_data(broker: Broker, kept: Path) -> None:
+    # Certificates expire, so of the keys only the one behind the push secrets is kept.
+    unneeded = shutil.ignore_patterns("ca.*", "server.*", "identity.key", "reserve", "spare-*", "clock", "LOCK")
+    shutil.copytree(broker.data, kept / "data", ignore=unneeded)
+
+
+def write_hold(directory: Path, kept: Path) -> dict[str, Any]:
+    site = Site(directory)
+    try:
+        start_in_the_future(site.broker)
+        report = lose_segment(site)
+    finally:
+        site.broker.kill()
+    copy_data(site.broker, kept)
+    shutil.copytree(site.backups, kept / "backups")
+    return report
+
+
 def try_to_archive(directory: Path, delay_s: float, file: str) -> bool:
     broker, kept = Broker(directory, args=allowing(ORIGIN)), directory / "kept"
     try:
         if not (ids := write(broker, delay_s)):
             return False
-        # Certificates expire, so of the keys only the one behind the push secrets is kept.
-        unneeded = shutil.ignore_patterns("ca.*", "server.*", "identity.key", "reserve", "spare-*", "clock", "LOCK")
-        shutil.copytree(broker.data, kept / "data", ignore=unneeded)
+        copy_data(broker, kept)
         broker.start()
         jobs = {name: report_queue(broker, name, ids[name]) for name in QUEUES}
         tasks = {name: report_tasks(broker, name, ids[name]) for name in TASK_QUEUES}
         reports = {"report": report_all(broker), "job-ids": ids, "job-report": jobs, "task-report": tasks}
         reports["flow-report"] = {name: report_flows(broker, name, ids[name]) for name in FLOW_QUEUES}
         reports["send-report"] = {name: report_sends(broker, name, ids[name]) for name in SEND_QUEUES}
+        reports["expiry-report"] = {name: report_expiring(broker, name) for name in EXPIRING_TOPICS}
+        reports["hold-report"] = write_hold(directory / "held", kept / "held")
         for name, content in reports.items():
             (kept / f"{name}.json").write_text(json.dumps(content, indent=2))
     finally:

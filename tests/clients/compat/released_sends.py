@@ -36,14 +36,16 @@ class Mailroom:
                 raise ConnectionError("no response")
             return text
 
+        def print_cover() -> str:
+            self.post.send_on_ack("cover")
+            return "printed"
+
         def export() -> None:
             job = millpond.current_job()
             # Each run sends this one again.
             self.post.send_on_ack("opening")
             # Only the first run sends this one.
-            if not job.saved("cover"):
-                self.post.send_on_ack("cover")
-                job.step("cover", lambda: "printed")
+            job.step("cover", print_cover)
             for page in range(job.saved("page", 0), PAGES):
                 call(f"page {page}")
                 self.post.send_on_ack(f"letter {page}")

@@ -10,6 +10,7 @@ import subprocess
 import tarfile
 import time
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 
 import millpond
@@ -21,12 +22,14 @@ from harness import Broker, Cluster, wait_until
 from http_support import Api
 from outbox_support import create_topics, insert
 from push_support import allowing
+from released_backups import EARLIER, LATER, Site, payload_of
 from released_celery import CELERY_QUEUES, CELERY_STATES, PRICE, celery_worker, create
 from released_flows import FLOW_QUEUES, REMOVED, Studio, report_flows
 from released_jobs import QUEUES, STATES, Invoice, Shop, report_queue, work_until
 from released_messages import ORIGIN, TARGET, TOPICS, fill, path, report, report_all
 from released_sends import COALESCED, HEALTHY, HOPELESS, PAGES, SEND_QUEUES, Mailroom, report_sends
 from released_tasks import NOTICES, TASK_QUEUES, Office, report_tasks
+from released_topics import EXPIRING_TOPICS, report_expiring, send_row
 from releases import RELEASED_BINARY, RELEASES, since
 from sdk_support import stored
 from test_sdk_outbox import DRIVERS, transact
@@ -303,15 +306,13 @@ def finish_sends(room, jobs):
     work(lambda: set(sent) <= set(room.calls))
 
     assert sorted(sent, key=room.offsets.get) == sent
-    # After a restart, the broker may drop a send of a waiting job's key, or replace the job with it.
-    (merged,) = {jobs[text].result(0) for text in [*COALESCED, "fourth"]}
-    assert merged in ("first", "fourth")
+    assert {jobs[text].result(0) for text in [*COALESCED, "fourth"]} == {"fourth"}
     pages = [f"page {page}" for page in range(2, PAGES)]
-    assert sorted(text for text in room.calls if text not in HEALTHY + HOPELESS) == sorted([merged, *pages, *sent])
+    assert sorted(text for text in room.calls if text not in HEALTHY + HOPELESS) == sorted(["fourth", *pages, *sent])
 
 
 @pytest.mark.parametrize("release", since("0.6.0"))
-def test_a_directory_keeps_its_stored_sends_its_held_tasks_and_its_coalesced_job(archived, tmp_path):
+def test_a_directory_keeps_its_stored_sends_its_held_tasks_and_its_coalesced_job(release, archived, tmp_path):
     ids, expected = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("job-ids", "send-report"))
     archived.args += ["--manual-clock", *allowing(ORIGIN)]
 
@@ -326,10 +327,138 @@ def test_a_directory_keeps_its_stored_sends_its_held_tasks_and_its_coalesced_job
     start()
     rooms = [Mailroom(archived, name) for name in SEND_QUEUES]
     for room in rooms:
+        if release in since("0.7.0"):
+            # The stored digest of the waiting job's content makes this a repeat.
+            third = room.app.handle(ids[room.name]["third"]).status()
+            now = datetime.fromisoformat(room.api.ok("POST", "/v1/clock/advance", {"by": "1s"})["now"])
+            assert room.post.options(coalesce_key="index", delay=third.due - now).send("third").id == third.id
         ids[room.name]["fourth"] = room.coalescing.send("fourth").id
     Api(archived).ok("POST", "/v1/clock/advance", {"by": "2h"})
     for room in rooms:
         finish_sends(room, {job: room.app.handle(job_id) for job, job_id in ids[room.name].items()})
+
+
+@pytest.mark.parametrize("release", since("0.7.0"))
+def test_a_directory_keeps_its_outbox_rows_and_its_subscriptions_expire(archived, tmp_path):
+    expected = json.loads((tmp_path / "expiry-report.json").read_text())
+    archived.args += ["--manual-clock", *allowing(ORIGIN)]
+
+    def reports():
+        return {name: report_expiring(archived, name) for name in EXPIRING_TOPICS}
+
+    def start():
+        archived.kill()
+        archived.start()
+        assert without_new_fields(reports(), expected) == expected
+
+    start()
+    cause_snapshot(archived)
+    start()
+    api = Api(archived)
+    api.ok("POST", "/v1/clock/advance", {"by": "59m"})
+    assert without_new_fields(reports(), expected) == expected
+    # This also passes the idempotency window.
+    api.ok("POST", "/v1/clock/advance", {"by": "2d"})
+    wait_until(lambda: all(one["subscriptions"].keys() == {"lasting"} for one in reports().values()))
+    for name in EXPIRING_TOPICS:
+        for row in (1, 2):
+            send_row(archived, name, row)
+        taken = api.ok("POST", f"{path(name, 'lasting')}/take", {"count": 10, "wait": "30s"})["messages"]
+        assert [message["payload"] for message in taken] == ["row 1", "row 2"]
+        assert report_expiring(archived, name)["ledger"]["dropped"] == 3
+
+
+def drain(broker):
+    """Acks every order that the broker serves, and returns their payloads."""
+    api, served = Api(broker), []
+
+    def is_empty():
+        messages = api.ok("POST", f"{path('orders')}/take", {"count": 100})["messages"]
+        served.extend(message["payload"] for message in messages)
+        if acks := [{"receipt": message["receipt"], "outcome": "ack"} for message in messages]:
+            api.ok("POST", f"{path('orders')}/settle", acks)
+        return api.ok("GET", path("orders"))["backlog"] == 0
+
+    wait_until(is_empty, 60)
+    return sorted(served)
+
+
+@pytest.mark.parametrize("release", since("0.7.0"))
+def test_held_backups_restore_and_are_not_pruned_until_the_loss_is_accepted(archived, tmp_path, request):
+    site, held = Site(tmp_path / "held"), json.loads((tmp_path / "hold-report.json").read_text())
+    request.addfinalizer(site.broker.kill)
+    numbers, intact = site.numbers(), held["intact"]
+    surviving = [payload_of(name) for name in EARLIER + LATER if name not in held["lost"]]
+
+    def restore(number, *flags):
+        restored = Broker(tmp_path / f"restored-{number}")
+        request.addfinalizer(restored.kill)
+        restored.cli("backup", "restore", "--from", site.url, "--backup", str(number), *flags)
+        restored.start()
+        return drain(restored)
+
+    # No broker of today has seen the loss yet, so only the release's hold can prevent this.
+    prune = ["backup", "prune", "--from", site.url, "--keep", "1"]
+    refused = site.broker.run(*prune)
+    assert refused.returncode == 1 and "--accept-loss" in refused.stderr
+    site.broker.cli("backup", "verify", "--from", site.url, "--backup", str(intact))
+    assert restore(max(numbers), "--accept-loss") == surviving
+
+    site.broker.start()
+    assert f"backup {intact} of" in wait_until(site.loss)["problem"]
+    site.send("today")
+    continued = site.back_up()
+    assert drain(site.broker) == [*surviving, payload_of("today")]
+    assert numbers <= site.numbers()
+    assert restore(intact) == list(map(payload_of, EARLIER))
+    assert restore(continued, "--accept-loss") == [*surviving, payload_of("today")]
+
+    site.broker.cli(*prune, "--accept-loss")
+    wait_until(lambda: not site.loss())
+    assert not (site.backups / "hold").exists()
+
+
+@pytest.mark.parametrize("release", since("0.6.0"))
+def test_only_the_jobs_and_schedules_from_before_0_7_0_may_run_without_a_field(release, archived):
+    archived.start("--manual-clock", *allowing(ORIGIN))
+    api, is_strict = Api(archived), release in since("0.7.0")
+
+    def take(shop):
+        taken = api.ok("POST", f"{shop.path}/take", {"count": 100, "wait": "30s"})["messages"]
+        return {json.loads(job["payload"])["job"]: job for job in taken}
+
+    for name in QUEUES:
+        shop = Shop(archived, name)
+        shop.bill.send("today")
+        archived.cli("schedule", "run-now", name)
+        jobs = take(shop)
+        assert jobs["today"]["strict_fields"]
+        assert jobs["waiting"].get("strict_fields", False) == is_strict
+        assert ("millpond-checked" in jobs["scheduled"]["headers"]) == is_strict
+
+
+@dataclass
+class Order:
+    id: int
+
+
+def refund(order: Order) -> int:
+    return order.id
+
+
+def test_a_worker_runs_such_a_job_without_the_field(broker, proxy):
+    def as_stored_before_0_7_0(forward):
+        status, body = forward()
+        return status, re.sub(rb',"strict_fields":true', b"", body)
+
+    proxy.faults["take"] = [as_stored_before_0_7_0] * 1000
+    job = {"payload": json.dumps({"order": {"id": 7, "gift": True}}), "headers": {"millpond-task": "refund"}}
+    Api(broker).ok("PUT", "/v1/topics/tasks", {"history": "1d"})
+    Api(broker).ok("POST", "/v1/topics/tasks/messages/batch", [job])
+    app = millpond.App(proxy.url)
+    app.task(name="refund")(refund)
+    work_until(app, lambda: list(app.queue("tasks").jobs(state="succeeded")))
+    assert [job.result for job in app.queue("tasks").jobs(state="succeeded")] == [7]
 
 
 @pytest.mark.parametrize("file", sorted(file.name for file in RELEASED.glob("outbox-*.sql")))
@@ -476,35 +605,3 @@ def test_members_that_were_upgraded_at_different_times_have_the_same_state(tmp_p
 
     wait_until(is_upgraded, 60)
     wait_until(has_compared_everything, 180)
-
-
-@dataclass
-class Order:
-    id: int
-
-
-def refund(order: Order) -> int:
-    return order.id
-
-
-@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
-def test_only_the_releases_jobs_and_schedules_run_without_a_field(tmp_path, request):
-    broker = Broker(tmp_path)
-    request.addfinalizer(broker.kill)
-    broker.args.append("--manual-clock")
-    for number, binary in enumerate([RELEASED_BINARY, os.environ["MILLPOND_BINARY"]]):
-        broker.kill()
-        broker.binary = binary
-        broker.start()
-        api, headers = Api(broker), {"millpond-task": "refund"}
-        job = {"payload": json.dumps({"order": {"id": number, "gift": True}}), "headers": headers}
-        api.ok("PUT", "/v1/topics/tasks", {"history": "1d"})
-        api.ok("POST", "/v1/topics/tasks/messages/batch", [job])
-        api.ok("PUT", f"/v1/schedules/s{number}", {"topic": "tasks", "every": "1m", **job})
-    api.ok("POST", "/v1/clock/advance", {"by": "61s"})
-    wait_until(lambda: api.ok("GET", "/v1/topics/tasks")["next_offset"] == 4)
-
-    app = millpond.App(broker.url)
-    app.task(name="refund")(refund)
-    work_until(app, lambda: app.queue("tasks").counts().succeeded >= 2 and not app.queue("tasks").counts().ready)
-    assert [job.result for job in app.queue("tasks").jobs(state="succeeded")] == [0, 0]

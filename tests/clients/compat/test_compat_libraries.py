@@ -20,14 +20,15 @@ from releases import LATEST, RELEASED_BINARY, source_of
 
 # By the release's test file, the tests that run its programs.
 EXAMPLES = {
-    "test_sdk_python.py": [
+    "libraries/test_sdk_python.py": [
         "an_example_job_has_every_field",
         "the_readmes_commands_run_its_worker",
         "the_guides_workers_bill_its_orders",
         "the_guides_task_welcomes_its_users",
+        "the_guides_test_of_a_delayed_job_passes",
         "the_tracing_example_continues_the_senders_trace",
     ],
-    "test_sdk_typescript.py": [
+    "libraries/test_sdk_typescript.py": [
         "the_first_examples_send_work_and_exit_at_sigterm",
         "the_test_example_passes",
         "the_task_example_welcomes_its_user",
@@ -35,41 +36,48 @@ EXAMPLES = {
         "the_fetch_example_needs_nothing_of_node",
         "the_limits_example_keeps_its_job_while_its_service_is_down",
     ],
-    "test_sdk_typescript_apps.py": [
+    "libraries/test_sdk_typescript_apps.py": [
         "the_nestjs_recipe_finishes_its_job_before_its_dependencies_close",
         "each_process_needs_only_the_token_that_the_manual_lists",
     ],
-    "test_sdk_django.py": [
+    "libraries/test_sdk_django.py": [
         "the_guides_code_is_the_shops_and_its_test_passes",
         "the_worker_runs_the_guides_task_of_that_framework",
     ],
-    "test_sdk_outbox.py": ["the_guides_examples_place_their_orders"],
-    "test_sdk_handles.py": ["the_guides_example_gets_its_result_from_a_worker"],
-    "test_sdk_clusters.py": ["the_guides_example_sends_to_its_second_cluster"],
-    "test_sdk_manage.py": ["the_guides_examples_run_with_a_token_for_the_queue"],
-    "test_celery.py": ["one_command_starts_the_example"],
-    "test_flow_guides.py": [
+    "libraries/test_sdk_outbox.py": [
+        "the_guides_examples_place_their_orders",
+        "the_guides_transactions_store_an_order_with_its_job",
+    ],
+    "libraries/test_sdk_handles.py": ["the_guides_example_gets_its_result_from_a_worker"],
+    "libraries/test_sdk_clusters.py": ["the_guides_example_sends_to_its_second_cluster"],
+    "libraries/test_sdk_manage.py": ["the_guides_examples_run_with_a_token_for_the_queue"],
+    "celery_bridge/test_celery.py": ["one_command_starts_the_example"],
+    "libraries/test_flow_guides.py": [
         "the_python_example_prints_what_the_guide_says",
         "the_typescript_example_does_the_same",
     ],
 }
 SCENARIOS = {
-    "test_sdk_worker.py": [
+    "libraries/test_sdk_worker.py": [
         "each_ending_of_a_handler_has_its_outcome",
         "send_on_ack_publishes_once_and_only_with_the_ack",
     ],
-    "test_sdk_publish.py": ["a_send_creates_its_topic_and_passes_every_option_on"],
-    "test_sdk_declare.py": ["a_deployment_and_a_rollback_change_the_settings_and_the_schedules"],
-    "test_sdk_tasks.py": ["tasks_share_a_queue_and_keep_their_own_attempts_and_timeouts"],
-    "test_sdk_results.py": ["a_task_has_a_result_and_succeeds_once_whatever_it_returns"],
-    "test_sdk_handles.py": ["a_result_has_its_type_and_every_other_end_its_error", "a_handle_follows_a_debounce"],
-    "test_sdk_homes.py": ["jobs_dead_letters_and_controls_cover_every_home"],
-    "test_sdk_django.py": ["the_backend_behaves_as_the_tasks_framework_documents"],
-    "test_celery.py": ["chains_groups_and_chords_work"],
-    "test_celery_own_worker.py": ["inspect_and_events_follow_the_jobs"],
-    "test_flows_python_steps.py": ["new_code_resumes_after_the_saved_steps"],
-    "test_flows_python_groups.py": ["retrying_a_failed_tree_repeats_only_the_failures"],
-    "test_flows_typescript.py": ["a_group_is_stored_once_after_a_lost_response"],
+    "libraries/test_sdk_publish.py": ["a_send_creates_its_topic_and_passes_every_option_on"],
+    "libraries/test_sdk_declare.py": ["a_deployment_and_a_rollback_change_the_settings_and_the_schedules"],
+    "libraries/test_sdk_tasks.py": ["tasks_share_a_queue_and_keep_their_own_attempts_and_timeouts"],
+    "libraries/test_sdk_results.py": ["a_task_has_a_result_and_succeeds_once_whatever_it_returns"],
+    "libraries/test_sdk_handles.py": [
+        "a_result_has_its_type_and_every_other_end_its_error",
+        "a_handle_follows_a_debounce",
+    ],
+    "libraries/test_sdk_homes.py": ["jobs_dead_letters_and_controls_cover_every_home"],
+    "libraries/test_sdk_django.py": ["the_backend_behaves_as_the_tasks_framework_documents"],
+    "celery_bridge/test_celery.py": ["chains_groups_and_chords_work"],
+    "celery_bridge/test_celery_own_worker.py": ["inspect_and_events_follow_the_jobs"],
+    "libraries/test_flows_python_steps.py": ["new_code_resumes_after_the_saved_steps"],
+    "libraries/test_flows_python_pending_sends.py": ["a_stored_send_keeps_its_moment"],
+    "libraries/test_flows_python_groups.py": ["retrying_a_failed_tree_repeats_only_the_failures"],
+    "libraries/test_flows_typescript.py": ["a_group_is_stored_once_after_a_lost_response"],
 }
 
 pytestmark = pytest.mark.timeout(900)

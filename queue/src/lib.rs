@@ -55,8 +55,8 @@ pub use ids::RecordId;
 pub use level::Level;
 pub use limits::{
     LABEL_BYTES_MAX, LABELS_MAX, LAG_MS, LONG_BROKER_STALL_MS, Options, PRODUCER_IDLE_MS,
-    PUSH_CONSUMER, SESSION_GRACE_MS, STALL_MS, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX,
-    WORKER_ALIVE_MS,
+    PUSH_BAD_MESSAGE_CODES, PUSH_CONSUMER, SESSION_GRACE_MS, STALL_MS, TAKE_MESSAGES_MAX,
+    TIMED_LEASE_MS_MAX, WORKER_ALIVE_MS,
 };
 pub use maintenance::{LiveBodies, SpentSearch};
 pub use plan::bulk_actions::NextStep;

@@ -26,6 +26,8 @@ pub const SESSION_GRACE_MS: u64 = 10_000;
 pub(crate) const WORK_PARTS: u64 = 64;
 /// The name under which the broker takes the messages that it pushes. Records depend on it.
 pub const PUSH_CONSUMER: &str = "push";
+/// The statuses that describe the pushed message, and so never indicate an outage.
+pub const PUSH_BAD_MESSAGE_CODES: [u32; 2] = [413, 422];
 /// The shortest broker stall that also pauses the handlers' processing clocks, in milliseconds. A shorter one is
 /// negligible compared with a processing timeout.
 pub const LONG_BROKER_STALL_MS: u64 = 2_000;

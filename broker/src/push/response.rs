@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use millpond_protocol::control::RejectKind;
-use millpond_queue::Settlement;
+use millpond_queue::{PUSH_BAD_MESSAGE_CODES, Settlement};
 
 use super::control::Signal;
 use crate::observe::metrics::PushResult;
@@ -103,6 +103,7 @@ pub(super) fn classify_reply(
         settlement: nack(code, reason, retry_after.map(&delay_ms)),
         result: PushResult::Status,
         signal: match status {
+            _ if PUSH_BAD_MESSAGE_CODES.contains(&code) => Signal::Final,
             429 => Signal::Refused,
             502 => Signal::Broken,
             503 => Signal::Unavailable,
@@ -161,6 +162,7 @@ mod tests {
     #[test]
     fn retry_after_delays_any_nack() {
         for (status, signal) in [
+            (413, Signal::Final),
             (429, Signal::Refused),
             (500, Signal::Declined),
             (502, Signal::Broken),

@@ -118,7 +118,7 @@ pub(super) enum Signal {
     Unreachable,
     /// Any other status. It counts against its message at once, unless there may be an outage.
     Declined,
-    /// A reject code or 410, or a message that could not be read. The cause is known, so it is no evidence.
+    /// A reject code, 410, 413 or 422, or a message that could not be read. The cause is known, so it is no evidence.
     Final,
 }
 

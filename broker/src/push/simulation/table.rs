@@ -198,11 +198,31 @@ fn assert_done_within(row: Row, limit_s: f64) {
 }
 
 #[test]
-fn an_outage_kills_no_backlog_whatever_its_status() {
-    for status in [404, 500, 524, 530] {
+fn an_outage_kills_no_backlog_although_the_application_responds() {
+    for status in [400, 404, 500, 524, 530] {
         let row = Row::parallel(Failing::Everything, Late(status), 0.2);
         assert_done_within(row, OUTAGE_S + 30.0);
     }
+}
+
+#[test]
+fn messages_that_get_413_or_422_use_up_their_attempts_and_free_their_keys() {
+    for status in [413, 422] {
+        for keys in [Keys::FewOrdered(5), Keys::FewOrdered(20), Keys::Fair(5), Keys::None] {
+            let row = Row { keys, ..Row::parallel(Failing::BatchOfSixty, Late(status), 0.2) };
+            assert_done_within(row, 120.0);
+        }
+    }
+}
+
+#[test]
+fn messages_that_get_422_after_an_outage_free_their_keys() {
+    let row = Row::parallel(Failing::BatchOfSixty, Late(422), 0.2);
+    let outages = vec![(0.1..OUTAGE_S, Prompt(503))];
+    let receiver = Receiver { keys: Keys::FewOrdered(5), outages, ..row.receiver() };
+    let healthy = receiver.healthy_messages();
+    let run = run::<Push>(&receiver, OUTAGE_S + 300.0, |run| run.accepted.len() == healthy);
+    assert_eq!(run.accepted.len(), healthy);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use millpond_protocol::push::PUSH_BREAKER_CODES;
 
 use super::lease_end::{EndedLease, LeaseEnd};
 use crate::level::Level;
-use crate::limits::PUSH_CONSUMER;
+use crate::limits::{PUSH_BAD_MESSAGE_CODES, PUSH_CONSUMER};
 use crate::queue::Queue;
 use crate::record::{Excuse, FailureKind};
 use crate::state::dirty;
@@ -41,6 +41,15 @@ impl Queue {
         let LeaseEnd::Failure { code, .. } = &mut ending else {
             return ending;
         };
+        // Otherwise bad messages at the head of every key would prolong an outage that has ended.
+        if level >= Level::Successors
+            && PUSH_BAD_MESSAGE_CODES.contains(code)
+            && let Some(sub) = self.subscriptions.get(&ended.sub)
+            && sub.is_pushers(ended, level)
+            && sub.has_pushers_breaker(level)
+        {
+            self.end_outages_probed_by(ended);
+        }
         let Some((excuse, own_code)) = Excuse::decode(*code) else {
             return ending;
         };

@@ -182,6 +182,24 @@ fn a_429_for_a_probe_closes_the_breaker() {
 }
 
 #[test]
+fn a_413_or_422_for_a_probe_closes_the_breaker_and_costs_an_attempt_from_level_8() {
+    for (level, code, closes) in [
+        (Level::Holds, 422, false),
+        (Level::Successors, 422, true),
+        (Level::Successors, 413, true),
+        (Level::Successors, 400, false),
+    ] {
+        let (mut rig, sub) = pushed_at(level);
+        settle_as(&mut rig, sub, PUSH_CONSUMER, Excuse::Outage.nack(502, String::new(), Some(1)));
+        rig.wait(5_001);
+        let nack = Action::Nack { delay_ms: None, code, reason: String::new() };
+        settle_as(&mut rig, sub, PUSH_CONSUMER, nack);
+        assert_eq!(rig.queue.is_breaker_open(sub), !closes, "{level:?} {code}");
+        assert_eq!(rig.view(sub).dead, u64::from(closes), "{level:?} {code}");
+    }
+}
+
+#[test]
 fn subscriptions_that_fail_together_do_not_probe_together() {
     let mut rig = Rig::at(Level::Causes);
     let topic = rig.topic("t");

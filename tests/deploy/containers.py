@@ -53,7 +53,6 @@ class Container:
     env: dict[str, str]
     mounts: dict[str, Path] = field(default_factory=dict)
     writable: set[str] = field(default_factory=set)
-    groups: str | None = None
 
     def command(self, words: Sequence[str]) -> list[str]:
         """Returns the command that runs `words` in this container, as the same process."""
@@ -66,8 +65,7 @@ class Container:
             steps.append(["mount", "--bind", "-o", "rw" if path in self.writable else "ro", str(source), str(target)])
         steps.append(["mount", "-o", "remount,bind,ro", str(self.root)])
         variables = [f"{name}={value}" for name, value in ({"PATH": PATH} | self.env).items()]
-        ids = [f"--userspec={self.user}", *([f"--groups={self.groups}"] if self.groups else [])]
-        steps.append(["exec", "chroot", *ids, str(self.root), "env", "-i", *variables, *words])
+        steps.append(["exec", "chroot", f"--userspec={self.user}", str(self.root), "env", "-i", *variables, *words])
         return ["unshare", "--mount", "sh", "-ec", "\n".join(map(shlex.join, steps))]
 
     def run(self, *words: str) -> str:

@@ -3,11 +3,13 @@
 //   hung   durable writes wait until the file is removed
 //   clock  the system clock is 30 s ahead, if the file exists at startup; only on x86-64
 //   sector a hard link to a file, of which no bytes can be read that contain BAD-SECTOR
+//   user-N looking up the user with ID N waits until the file is removed
 // Besides, every durable write takes $SYNC_MS, if that is set.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <pwd.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -47,6 +49,14 @@ ssize_t pread64(int file, void *bytes, size_t count, off64_t offset) {
     if (stat(path, &bad) || fstat(file, &own) || bad.st_ino != own.st_ino) return read;
     errno = EIO;
     return -1;
+}
+
+int getpwuid_r(uid_t user, struct passwd *entry, char *buffer, size_t size, struct passwd **result) {
+    char fault[32];
+    snprintf(fault, sizeof fault, "user-%u", user);
+    while (is_on(fault)) usleep(20000);
+    __typeof__(getpwuid_r) *original = dlsym(RTLD_NEXT, "getpwuid_r");
+    return original(user, entry, buffer, size, result);
 }
 
 static int clock_ahead(clockid_t clock, struct timespec *time) {

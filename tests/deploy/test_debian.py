@@ -38,11 +38,6 @@ def command_of(unit, env):
     return words
 
 
-def dynamic_user(root, number, unit, env):
-    """Returns the surroundings of a unit with DynamicUser=yes, whose user is in no file."""
-    return Container(root, f"{number}:{number}", env, groups=unit["SupplementaryGroups"])
-
-
 def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root, programs, tmp_path):
     def as_root(*words):
         return run("chroot", root, *words, env={"PATH": PATH})
@@ -71,7 +66,8 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     # As under ProtectSystem=strict, only the state directory is writable.
     unit = read_unit(root, "millpond.service")
     state = f"/var/lib/{unit['StateDirectory']}"
-    service = Container(root, unit["User"], {}, {state: inside(root, state)}, {state})
+    env = dict([unit["Environment"].split("=")])
+    service = Container(root, unit["User"], env, {state: inside(root, state)}, {state})
 
     def start():
         programs.start("broker", service.command(command_of(unit, {})))
@@ -94,7 +90,7 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     worker = read_unit(root, "millpond-worker@.service")
     assert worker["RestartPreventExitStatus"] == "2"
     env = dict(word.split("=", 1) for word in [worker["Environment"], *shlex.split(WORKER)])
-    programs.start("worker", dynamic_user(root, 61184, worker, env).command(command_of(worker, env)))
+    programs.start("worker", Container(root, worker["User"], env).command(command_of(worker, env)))
     wait_until(lambda: "billed order 1 on attempt 1" in programs.log("worker"), 120)
 
     application = inside(root, "/srv/shop")
@@ -102,7 +98,7 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     shutil.copy(DEPLOY / "docker/app/shop.py", application)
     python = read_unit(root, "millpond-python@.service")
     env = dict(word.split("=", 1) for word in [python["Environment"], *shlex.split(PYTHON_WORKER)])
-    programs.start("python", dynamic_user(root, 61185, python, env).command(command_of(python, env)))
+    programs.start("python", Container(root, python["User"], env).command(command_of(python, env)))
     wait_until(lambda: "is working on" in programs.log("python"), 120)
     user.run("millpond", "send", "tasks", '{"order": 7}', "--header", "millpond-task=charge")
     wait_until(lambda: "charging order 7" in programs.log("python"), 120)
@@ -111,7 +107,7 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     # Without its database, the relay keeps running and says that it is not ready.
     relay, http = read_unit(root, "millpond-outbox@.service"), free_address()
     env = {"MILLPOND_DATABASE_URL": f"postgres://relay@{free_address()}/shop", "OPTIONS": f"--http {http}"}
-    programs.start("relay", dynamic_user(root, 61186, relay, env).command(command_of(relay, env)))
+    programs.start("relay", Container(root, relay["User"], env).command(command_of(relay, env)))
     wait_until(lambda: "is unavailable" in programs.log("relay") and status(f"http://{http}/ready") == 503, 120)
     assert [programs.stop(name) for name in ("relay", "worker", "broker")] == [0, 0, 0]
 

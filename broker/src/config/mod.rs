@@ -68,8 +68,10 @@ pub struct Config {
     #[serde(skip)]
     pub is_http_optional: bool,
     /// Whether clients must present an API token. By default all must, except that on a loopback address the broker's own
-    /// user, the members of its group and root need none. `false` admits every user of the machine.
+    /// user, root and the members of `trusted_group` need none. `false` admits every user of the machine.
     pub require_tokens: Option<bool>,
+    /// The name of a system group whose members need no token while `require_tokens` is unset. Default: `None`.
+    pub trusted_group: Option<String>,
     /// Creates a token with this name at startup if no valid token has full rights. The secret is shown only that once.
     pub first_token: Option<String>,
     /// How long a graceful shutdown waits for in-flight messages to be settled, in milliseconds. Range: 0 to 10 min.
@@ -122,6 +124,7 @@ impl Default for Config {
             http: Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8080)),
             is_http_optional: false,
             require_tokens: None,
+            trusted_group: None,
             first_token: None,
             shutdown_grace_ms: 1_000,
             read_threads: 2,
@@ -382,6 +385,19 @@ impl Config {
         log.spare_segments = log.spare_segments.min(spares as usize);
         self.disk.reserve_bytes = self.disk.reserve_bytes.min(2 * part);
         self.cluster.catch_up_bytes = self.cluster.catch_up_bytes.min(disk_bytes / 8);
+    }
+
+    /// Returns the certificates, keys and secrets that the settings name.
+    #[doc(hidden)]
+    pub fn files(&self) -> impl Iterator<Item = &Path> {
+        let Self { tls, alerts, cluster, traces, push, .. } = self;
+        let of_origins = push.origins.values().flat_map(|it| [&it.ca, &it.headers_file]);
+        [&tls.cert, &tls.key, &cluster.secret_file, &cluster.first_token_file]
+            .into_iter()
+            .chain([&alerts.ca, &alerts.webhook_url_file, &alerts.heartbeat_url_file])
+            .chain([&traces.ca, &traces.cert, &traces.key, &traces.headers_file])
+            .chain(of_origins)
+            .filter_map(Option::as_deref)
     }
 
     /// Returns whether only this machine can reach the broker.

@@ -14,6 +14,7 @@ const OWN: &[&str] = &[
     "data",
     "listen",
     "http",
+    "trusted_group",
     "first_token",
     "read_threads",
     "log.mmap",

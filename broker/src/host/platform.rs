@@ -1,15 +1,17 @@
 //! The system calls that only Linux has, and what takes their place elsewhere.
 
 pub(crate) use self::calls::{
-    BOOT_CLOCK, count_open_files, file_system_magic, lower_thread_priority, read_proc,
+    BOOT_CLOCK, count_open_files, file_system_magic, has_group, lower_thread_priority, read_proc,
     set_send_timeout,
 };
 
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 mod calls {
+    use std::ffi::CString;
     use std::path::Path;
     use std::time::Duration;
 
+    use nix::unistd::{Gid, User, getgrouplist};
     use reqwest::ClientBuilder;
     use rustix::time::ClockId;
 
@@ -33,6 +35,12 @@ mod calls {
         Some(rustix::fs::statfs(directory).ok()?.f_type as u32)
     }
 
+    /// Returns whether a login would give `group` to `user`.
+    pub fn has_group(user: &User, group: Gid) -> bool {
+        let name = CString::new(user.name.as_str()).unwrap_or_default();
+        getgrouplist(&name, user.gid).is_ok_and(|groups| groups.contains(&group))
+    }
+
     /// Sets the nice value of the calling thread, and of the threads that it starts.
     pub fn lower_thread_priority(niceness: i32) {
         let _ = rustix::process::setpriority_process(None, niceness);
@@ -49,6 +57,7 @@ mod calls {
     use std::path::Path;
     use std::time::Duration;
 
+    use nix::unistd::{Gid, User};
     use reqwest::ClientBuilder;
     use rustix::time::ClockId;
 
@@ -65,6 +74,10 @@ mod calls {
 
     pub fn file_system_magic(_: &Path) -> Option<u32> {
         None
+    }
+
+    pub fn has_group(user: &User, group: Gid) -> bool {
+        user.gid == group
     }
 
     /// Does nothing, because `setpriority` would slow down the whole process.

@@ -186,7 +186,12 @@ impl ApiListener {
                 )))
             }
             Ok(error) if status == StatusCode::UNAUTHORIZED && token.is_none() => {
-                let text = "this broker requires a token; give one with --token or MILLPOND_TOKEN, or name its file with --token-file";
+                // The broker's reason and remedy stay, but not the header that it asks for.
+                let message = text::short(error.message.as_bytes(), ERROR_CHARS_MAX);
+                let reason = message.split("; send it in the header").next().unwrap_or_default();
+                let text = format!(
+                    "{reason}; give one with --token or MILLPOND_TOKEN, or name its file with --token-file"
+                );
                 WireError::new(error.code, text).into()
             }
             Ok(error) => PostError::from(WireError {

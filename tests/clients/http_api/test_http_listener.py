@@ -73,7 +73,7 @@ def test_without_tokens_web_pages_are_refused(start_broker):
     broker = start_broker(config='api.allowed_hosts = ["queue"]\n')
     api = Api(broker).with_billing()
     assert "web page" in api.refused(403, "POST", f"{ORDERS}/messages", b"a", headers={"Origin": "http://a.example"})
-    assert "api.allowed_hosts" in api.refused(403, "GET", ORDERS, headers={"Host": "a.example:7480"})
+    assert "require_tokens = true" in api.refused(403, "GET", ORDERS, headers={"Host": "a.example:7480"})
     assert api.send("GET", ORDERS, headers={"Host": "queue:7480"}).json()["next_offset"] == 0
     assert api.send("POST", f"{ORDERS}/messages", b"a", headers={"Origin": broker.url}).ok
 

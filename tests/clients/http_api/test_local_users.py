@@ -63,7 +63,8 @@ def with_queue(broker):
 def test_another_user_needs_a_token(broker):
     created, user = with_queue(broker).ok("PUT", "/v1/tokens/other"), User(broker)
     for view in user.views():
-        assert f"requires a token from user {OTHER}" in view and "require_tokens = false" in view
+        assert f"requires a token from user {OTHER}" in view and "millpond token new" in view
+        assert "require_tokens" not in view
     assert user.curl("/ready") == "ready\n"
     assert "orders" in user.run("curl", "-sS", f"http://{broker.http}/metrics")
 
@@ -77,11 +78,9 @@ def test_another_user_needs_a_token(broker):
 
 
 @needs_root
-def test_a_process_with_the_brokers_group_needs_no_token(broker):
-    with_queue(broker)
+def test_a_process_with_the_brokers_group_needs_a_token(broker):
     for view in User(broker, [os.getegid()]).views():
-        assert "orders" in view
-    assert "requires a token" in User(broker).curl("/v1/topics")
+        assert "requires a token" in view
 
 
 @needs_root
@@ -96,7 +95,8 @@ def test_a_forwarded_request_needs_a_token_unless_the_proxy_is_trusted(broker, s
     api = Api(broker)
     for headers in [{"X-Forwarded-For": "203.0.113.7"}, {"Forwarded": "for=203.0.113.7"}, {"Via": "1.1 edge"}]:
         api.ok("GET", "/v1/topics")
-        assert "a proxy has forwarded" in api.refused(401, "GET", "/v1/topics", headers=headers)
+        refusal = api.refused(401, "GET", "/v1/topics", headers=headers)
+        assert "a proxy has forwarded" in refusal and "require_tokens" not in refusal
     Api(broker, api.ok("PUT", "/v1/tokens/remote")["token"]).ok("GET", "/v1/topics", headers=headers)
     behind_proxy = start_broker(config='require_tokens = false\napi.tls = "proxy"')
     Api(behind_proxy).ok("GET", "/v1/topics", headers=headers)

@@ -137,8 +137,8 @@ pub(super) fn check_browser(config: &ApiConfig, headers: &HeaderMap) -> Result<(
         && !is_known_host(config, host_of(host))
     {
         return refuse(format!(
-            "the host {host:?} is not known to this broker, which requires no token; use localhost, or add the name \
-             to api.allowed_hosts"
+            "the host {host:?} is not known to this broker, which requires no token; use localhost, or set \
+             `require_tokens = true` on the broker, which then accepts any host"
         ));
     }
     let Some(origin) = text_of(ORIGIN) else {
@@ -172,8 +172,7 @@ pub(super) fn check_not_forwarded(
     };
     let text = format!(
         "this broker requires a token for a request that a proxy has forwarded, as its header {name} shows; get one \
-         from `millpond token new NAME`, or if the proxy checks its clients itself, set `api.tls = \"proxy\"` and \
-         `require_tokens = false` on the broker"
+         from `millpond token new NAME`"
     );
     Err(WireError::new(ErrorCode::Unauthorized, text))
 }

@@ -1,120 +1,106 @@
-//! Decides which users of this machine need no token: the broker's own user, the members of its group, and root.
+//! Decides which users of this machine need no token: root, the broker's own user, and the members of `trusted_group`.
 //!
-//! A socket names its user, but no groups. So a user counts as a member while one of its processes has the group. The
-//! user database could not tell: it knows nothing of the groups that systemd or a container engine gives to a service.
+//! A socket names only its user. So membership is what the system's group database lists for that user, and not what
+//! one of its processes was given.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::future::{FutureExt, Shared};
 use millpond_protocol::{ErrorCode, WireError};
+use nix::errno::Errno;
+use nix::unistd::{Group, Uid, User, geteuid};
 use parking_lot::Mutex;
-use rustix::process::{getegid, geteuid};
-use tokio::task::spawn_blocking;
+use tokio::sync::oneshot;
 
 use crate::config::Config;
-use crate::host::platform::read_proc;
+use crate::host::platform::{has_group, read_proc};
 use crate::host::socket_owner::{self, Owner};
 
-/// The most members whose process is remembered.
-const MEMBERS_MAX: usize = 1_024;
+/// The most users whose groups are looked up at once. Each takes a thread.
+const LOOKUPS_MAX: usize = 64;
+/// The kernel's default for the ID that stands for every user whom a user namespace does not map.
+const OVERFLOW_USER: u32 = 65_534;
+
+type Lookup = Shared<oneshot::Receiver<Result<bool, String>>>;
 
 /// The users that a broker admits without a token.
 pub(crate) struct LocalUsers {
-    user: u32,
-    group: u32,
-    /// For each member, the process that last had the group. Checking it again saves a search.
-    members: Mutex<BTreeMap<u32, u32>>,
-    /// Held during a search of all processes, so that refused clients can occupy only one thread.
-    searching: Arc<tokio::sync::Mutex<()>>,
+    own: u32,
+    group: Option<String>,
+    /// The ID that may stand for anyone, if the broker's user namespace maps only some users.
+    unmapped: Option<u32>,
+    /// The running lookups, by user. A directory service may take any time, so no user waits for another's.
+    lookups: Arc<Mutex<BTreeMap<u32, Lookup>>>,
 }
 
 impl LocalUsers {
     /// Returns `None` if users do not matter, because all of them need a token or none does.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let is_checked = config.require_tokens.is_none() && !config.tokens_required();
+        let maps_all = read_proc("self/uid_map").split_whitespace().eq(["0", "0", "4294967295"]);
+        let overflow = read_proc("sys/kernel/overflowuid").trim().parse().unwrap_or(OVERFLOW_USER);
         (is_checked && socket_owner::IS_SUPPORTED).then(|| Self {
-            user: geteuid().as_raw(),
-            group: getegid().as_raw(),
-            members: Mutex::default(),
-            searching: Arc::default(),
+            own: geteuid().as_raw(),
+            group: config.trusted_group.clone(),
+            unmapped: (!maps_all).then_some(overflow),
+            lookups: Arc::default(),
         })
     }
 
     /// Checks the owner of the socket of a client that has presented no token. Cancel-safe.
     pub(crate) async fn check(&self, owner: Option<Owner>) -> Result<(), WireError> {
-        let Self { user: own, group, .. } = *self;
-        let client = match owner {
-            Some(Owner { user, .. }) if user == 0 || user == own => return Ok(()),
-            Some(Owner { user, .. }) if self.is_member(user).await => return Ok(()),
-            Some(Owner { user, .. }) => format!("user {user}"),
-            None => "a client whose user it cannot determine".to_owned(),
+        let own = self.own;
+        let user = owner.map(|it| it.user).filter(|&user| Some(user) != self.unmapped);
+        let client = match (user, &self.group) {
+            (None, _) => "a client whose user it cannot determine".to_owned(),
+            (Some(user), _) if user == 0 || user == own => return Ok(()),
+            (Some(user), None) => format!("user {user}"),
+            (Some(user), Some(group)) => match self.look_up(user, group).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => format!("user {user}, who is not listed in the group {group}"),
+                Err(cause) => {
+                    format!("user {user}, because it cannot check the group {group}: {cause}")
+                }
+            },
         };
+        // The client may be a proxy that adds no header, so a token is the only remedy that is always safe.
         let text = format!(
-            "this broker requires a token from {client}, because it admits only user {own}, group {group} and root \
-             without one; get a token from `millpond token new NAME`, join that group, or set \
-             `require_tokens = false` on the broker to admit every user of this machine"
+            "this broker requires a token from {client}; root or user {own} can create one with \
+             `millpond token new NAME`"
         );
         Err(WireError::new(ErrorCode::Unauthorized, text))
     }
 
-    async fn is_member(&self, user: u32) -> bool {
-        let group = self.group;
-        let shows_it = move |process: &u32| {
-            has_user_and_group(&read_proc(&format!("{process}/status")), user, group)
+    /// Runs [`is_member`] on a thread of its own, or joins the lookup that is running for `user`.
+    async fn look_up(&self, user: u32, group: &str) -> Result<bool, String> {
+        let lookup = {
+            let mut lookups = self.lookups.lock();
+            if !lookups.contains_key(&user) {
+                if lookups.len() >= LOOKUPS_MAX {
+                    return Err(format!("{LOOKUPS_MAX} other lookups have not finished"));
+                }
+                let (sender, receiver) = oneshot::channel();
+                let running = Arc::clone(&self.lookups);
+                let group = group.to_owned();
+                // Not in Tokio's blocking pool, for which a shutdown would wait.
+                let spawned = std::thread::Builder::new().spawn(move || {
+                    let found = is_member(user, &group);
+                    running.lock().remove(&user);
+                    let _ = sender.send(found);
+                });
+                spawned.map_err(|error| error.to_string())?;
+                lookups.insert(user, receiver.shared());
+            }
+            lookups[&user].clone()
         };
-        let last = self.members.lock().get(&user).copied();
-        if last.as_ref().is_some_and(shows_it) {
-            return true;
-        }
-        let searching = Arc::clone(&self.searching).lock_owned().await;
-        let search = spawn_blocking(move || {
-            let _searching = searching;
-            let entries = std::fs::read_dir("/proc").ok()?.flatten();
-            entries.filter_map(|it| it.file_name().to_str()?.parse::<u32>().ok()).find(shows_it)
-        });
-        let Ok(Some(process)) = search.await else {
-            return false;
-        };
-        let mut members = self.members.lock();
-        if members.len() >= MEMBERS_MAX {
-            members.clear();
-        }
-        members.insert(user, process);
-        true
+        lookup.await.map_err(|error| error.to_string())?
     }
 }
 
-/// Returns whether the process with this `/proc/PID/status` belongs to `user` and has `group`.
-///
-/// A set-user-ID or set-group-ID program proves nothing about the user who runs it. So all user IDs must match, and the
-/// effective group does not count.
-fn has_user_and_group(status: &str, user: u32, group: u32) -> bool {
-    let ids = |name: &str| -> Vec<u32> {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        line.unwrap_or_default().split_whitespace().filter_map(|id| id.parse().ok()).collect()
-    };
-    ids("Uid:") == [user; 4]
-        && (ids("Gid:").first() == Some(&group) || ids("Groups:").contains(&group))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_users_own_groups_count() {
-        for (users, groups, further, expected) in [
-            ("7 7 7 7", "9 9 9 9", "", true),
-            ("7 7 7 7", "7 7 7 7", "4 9 ", true),
-            ("7 7 7 7", "7 7 7 7", "4 99 ", false),
-            ("8 8 8 8", "9 9 9 9", "9 ", false),
-            ("7 7 7 7", "7 9 9 9", "", false),
-            ("8 7 7 7", "9 9 9 9", "", false),
-            ("7 0 0 0", "9 9 9 9", "", false),
-        ] {
-            let status = format!("Name:\tsh\nUid:\t{users}\nGid:\t{groups}\nGroups:\t{further}\n");
-            assert_eq!(has_user_and_group(&status, 7, 9), expected, "{status}");
-        }
-        assert!(!has_user_and_group("", 0, 0));
-    }
+fn is_member(user: u32, group: &str) -> Result<bool, String> {
+    let group = Group::from_name(group).map_err(Errno::desc)?.ok_or("there is no such group")?;
+    let user = User::from_uid(Uid::from_raw(user)).map_err(Errno::desc)?;
+    // `has_group` waits for every directory service, but some of those leave a group's own list empty.
+    Ok(user.is_some_and(|user| group.mem.contains(&user.name) || has_group(&user, group.gid)))
 }

@@ -1,18 +1,22 @@
 //! `serve --check-config` and `serve --print-config`. Neither creates a file, changes one, or binds a port.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
-use millpond_broker::internal::tls;
+use millpond_broker::internal::{LOG_FOLDER, tls};
 use millpond_broker::{BrokerBuilder, ConfigError, config};
 use serde_json::json;
 use toml::{Table, Value};
 
+use super::owner;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-/// Checks the settings, and the certificates, keys and secrets that they name.
+/// Checks the settings, and the certificates, keys and secrets that they name. `file` is the configuration file.
 pub fn check(
     builder: &BrokerBuilder,
+    file: Option<&Path>,
     mut warnings: Vec<String>,
     format: Format,
 ) -> Result<(), Failure> {
@@ -32,6 +36,16 @@ pub fn check(
     }
     warnings.extend(config.memory.cgroup_warning());
     warnings.extend(tls::warning(config, now_us));
+    // A broker that has always run as root may do so in another user's directory.
+    let log = config.data.join(LOG_FOLDER).metadata();
+    let runs_as_root = config.process.user.is_none() && log.is_ok_and(|it| it.uid() == 0);
+    match owner::find_unreadable(config, file) {
+        Ok(Some(problem)) if !runs_as_root => return Err(Failure::Refused(problem)),
+        Ok(problem) => warnings.extend(problem),
+        Err(error) => {
+            warnings.push(format!("cannot check the files as the broker's user: {error}"))
+        }
+    }
     for warning in &warnings {
         output::warn(format, warning);
     }

@@ -3,6 +3,7 @@
 
 mod container;
 mod inspect;
+mod owner;
 mod restore;
 
 use std::collections::BTreeMap;
@@ -294,9 +295,10 @@ pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let (loaded, warnings) = load_with_warnings(args.config.as_deref(), global)?;
     let builder = args.builder(loaded)?.describe_build(build::description());
     if args.check_config {
-        return inspect::check(&builder, warnings, global.output);
+        return inspect::check(&builder, args.config.as_deref(), warnings, global.output);
     }
     if !args.print_config {
+        owner::check_start(builder.config())?;
         container::leave_root(&builder)?;
     }
     for warning in warnings {

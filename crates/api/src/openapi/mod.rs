@@ -51,7 +51,7 @@ pub fn document() -> Value {
             "securitySchemes": {"token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "An API token. By default, a broker on loopback needs none from its own user, its group and root.",
+                "description": "An API token. By default, a broker on loopback needs none from its own user and root.",
             }},
             "parameters": path_parameters(),
             "responses": {"Error": error},

@@ -7,7 +7,7 @@ use super::*;
 use crate::limits::STEP_ROWS_MAX;
 
 impl Case {
-    fn unsubscribe(&mut self, subscription: SubscriptionId) {
+    fn delete_and_forget(&mut self, subscription: SubscriptionId) {
         self.rig.apply(&Record::SubscriptionDelete { subscription });
         self.forget_orphans();
     }
@@ -38,7 +38,7 @@ fn a_deletion_frees_the_finished_messages_and_keeps_the_others() {
     case.rig.grant(1, 2);
     case.rig.run();
     case.rig.ack(case.sub, 1, 2, 1);
-    case.unsubscribe(case.sub);
+    case.delete_and_forget(case.sub);
     assert_eq!(case.bodies(), [false, true, false]);
     let again = subscribe(&mut case.rig, case.topic, "s", SubscriptionRules::new());
     assert_eq!(case.rig.view(again).backlog, 1);
@@ -50,7 +50,7 @@ fn a_deletion_below_level_8_frees_them_only_with_the_upgrade() {
     case.set_history(HOUR_MS);
     case.publish("ab");
     case.consume(1, None);
-    case.unsubscribe(case.sub);
+    case.delete_and_forget(case.sub);
     case.sub = case.add_other();
     case.consume_in(case.sub, 2, 1, None);
     assert_eq!(case.bodies(), [true, true]);
@@ -67,7 +67,7 @@ fn a_retention_and_a_dead_letter_keep_the_messages_of_a_deleted_subscription() {
     case.retain(case.topic);
     case.publish("b");
     case.consume(1, None);
-    case.unsubscribe(case.sub);
+    case.delete_and_forget(case.sub);
     assert_eq!(case.bodies(), [true, true]);
     let other = case.add_other();
     assert_eq!(case.consume_in(other, 2, 1, None), [1]);
@@ -84,10 +84,10 @@ fn another_subscription_keeps_its_own_history_however_many_runs_that_has() {
     case.rig.publish(case.topic, count);
     case.consume(count, None);
     case.consume_in(other, 2, count, None);
-    case.unsubscribe(case.sub);
+    case.delete_and_forget(case.sub);
     assert_eq!(case.bodies(), [false, true]);
     assert_eq!(case.rig.queue.remembered().messages, count);
-    case.unsubscribe(other);
+    case.delete_and_forget(other);
     assert_eq!(case.rig.queue.remembered().messages, 0);
 }
 
@@ -102,6 +102,6 @@ fn an_erased_message_goes_with_the_subscription_that_had_yet_to_finish_it() {
         case.rig.queue.plan_erasure(case.sub, &call).unwrap();
     case.rig.apply(&Record::EraseFinished { subscription, offsets, before });
     assert_eq!(case.bodies(), [true]);
-    case.unsubscribe(other);
+    case.delete_and_forget(other);
     assert_eq!(case.bodies(), [false]);
 }

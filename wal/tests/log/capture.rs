@@ -227,7 +227,10 @@ fn corruption_fails_a_read_unless_a_snapshot_covers_it() {
 
 /// Returns a replica with four entries. It has stored the first alone, and the others in writes of `batch`.
 fn replica(writer_id: [u8; 16], batch: usize) -> Log<SimStorage> {
-    let mut log = Log::open(SimStorage::new(1), Options { writer_id, ..options() }).unwrap().log;
+    let mut log =
+        Log::open(SimStorage::new(1), Options { writer_id, segment_bytes: 128 << 10, ..options() })
+            .unwrap()
+            .log;
     log.replay(|_, _| Ok::<(), ()>(())).unwrap();
     log.save_replica(LogIndex::NONE, Vec::new()).unwrap();
     let payloads = [1, 2, 3, 4].map(|stamp| {

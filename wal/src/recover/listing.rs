@@ -157,8 +157,7 @@ fn are_sources_intact<S: Storage>(
     Ok(true)
 }
 
-/// Returns the footer that a file ends with, if it does.
-pub(crate) fn last_footer<S: Storage>(storage: &S, name: &str) -> Option<Footer> {
+fn last_footer<S: Storage>(storage: &S, name: &str) -> Option<Footer> {
     let file = storage.open_read(name).ok()?;
     let bytes = file.len().ok()?;
     let mut block = [0; BLOCK_BYTES];

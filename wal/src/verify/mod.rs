@@ -16,7 +16,7 @@ use self::walk::{Walked, walk};
 use crate::error::{IndexRange, OpenError, ReadError};
 use crate::format::entry::{EntryHeader, LogIndex};
 use crate::format::record::Records;
-use crate::format::segment::{Contents, SegmentDefect, SegmentHeader, SegmentId};
+use crate::format::segment::{Contents, Footer, SegmentDefect, SegmentHeader, SegmentId};
 use crate::format::segment_index::bad_blocks;
 use crate::manifest::{
     Change, Manifest, ParsedManifest, ReplicaState, SegmentEnd, State, durable_index, read_state,
@@ -24,7 +24,7 @@ use crate::manifest::{
 use crate::options::Options;
 use crate::read::catalog::{Body, SealedBody, Segment};
 use crate::recover::classify::{self, Classified};
-use crate::recover::listing::{DirListing, last_footer};
+use crate::recover::listing::DirListing;
 use crate::recover::scan::OnReadError;
 use crate::recover::{RecoveryReport, choose_snapshot};
 use crate::snapshot::{Snapshot, SnapshotDefect, defects};
@@ -267,11 +267,7 @@ fn verify_length<S: Storage>(
     segment: &Segment<S::File>,
     report: &mut VerifyReport,
 ) -> Result<(), OpenError> {
-    let ends_with_footer =
-        || last_footer(storage, &segment.name).is_some_and(|it| it.uuid == segment.uuid);
     let expected = match state.segments.get(&segment.id).map(|named| named.end) {
-        // A seal shortens the file before the manifest records it.
-        Some(SegmentEnd::Open { .. }) if ends_with_footer() => return Ok(()),
         Some(SegmentEnd::Open { file_bytes } | SegmentEnd::Sealed { file_bytes, .. }) => file_bytes,
         Some(SegmentEnd::Cut(_)) | None => return Ok(()),
     };
@@ -284,7 +280,8 @@ fn verify_length<S: Storage>(
         file: segment.name.clone(),
         source,
     })?;
-    if bytes < expected {
+    // A seal shortens the file before the manifest records it.
+    if bytes < expected && (segment.sealed().is_some() || !has_complete_seal(segment, bytes)?) {
         report.findings.push(Finding {
             file: segment.name.clone(),
             what: FindingKind::Short { bytes, expected },
@@ -293,6 +290,20 @@ fn verify_length<S: Storage>(
         });
     }
     Ok(())
+}
+
+/// Returns whether a file of `bytes` has all that a seal writes. A power loss may have left some of the space after that.
+fn has_complete_seal<F: StorageFile>(segment: &Segment<F>, bytes: u64) -> Result<bool, OpenError> {
+    for number in (1..bytes / BLOCK_BYTES as u64).rev() {
+        let mut block = [0; BLOCK_BYTES];
+        read(segment, number * BLOCK_BYTES as u64, &mut block)?;
+        if let Ok(footer) = Footer::decode(&block)
+            && footer.uuid == segment.uuid
+        {
+            return Ok(footer.file_bytes() <= bytes);
+        }
+    }
+    Ok(false)
 }
 
 /// One item of a dump.

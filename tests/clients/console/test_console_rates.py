@@ -1,6 +1,7 @@
 """Compares the rates of subscriptions with known loads, over HTTP and in the console."""
 
 from collections.abc import Callable
+from datetime import datetime, timedelta
 from typing import Any
 
 from playwright.sync_api import expect
@@ -16,12 +17,14 @@ LONG_NAME = "customer-notifications.transactional-email.europe-west.order-confir
 
 
 class Load:
-    """Topics with the subscription `work`, on a manual clock."""
+    """Topics with the subscription `work`, on a manual clock. `elapsed_ms` is the time that the start has used."""
 
     def __init__(self, broker: Broker) -> None:
         self.api = Api(broker)
         # The first collection only marks the start, and a broker collects nothing while its clock stands still.
-        wait_until(lambda: self.api.ok("POST", "/v1/clock/advance", {"by": "1ms"}) and self._points())
+        wait_until(lambda: self._tick("1ms") and self._points())
+        elapsed = datetime.fromisoformat(self._tick("1ms")) - datetime.fromisoformat(self._points()[0]["start"])
+        self.elapsed_ms = elapsed // timedelta(milliseconds=1)
 
     def create(self, name: str, topic: dict[str, Any] | None = None, **subscription: Any) -> None:
         self.api.ok("PUT", f"/v1/topics/{name}", topic or {})
@@ -37,11 +40,14 @@ class Load:
 
     def advance(self, by: str) -> None:
         """Moves the clock, and waits for the next collection."""
-        end = self.api.ok("POST", "/v1/clock/advance", {"by": by})["now"]
-        wait_until(lambda: self._points()[-1]["end"] == end)
+        end = self._tick(by)
+        wait_until(lambda: self._points()[-1]["end"] >= end)
 
     def path(self, name: str) -> str:
         return f"/v1/topics/{name}/subscriptions/work"
+
+    def _tick(self, by: str) -> str:
+        return str(self.api.ok("POST", "/v1/clock/advance", {"by": by})["now"])
 
     def _points(self) -> Any:
         return self.api.ok("GET", "/v1/stats")["points"]
@@ -53,7 +59,7 @@ def test_the_rates_are_those_of_the_load_while_messages_are_cancelled_expired_an
     broker = start_broker(args=["--manual-clock"])
     load = Load(broker)
     api = load.api
-    load.create("expiring", {"ttl": "10s"}, drop_expired=True)
+    load.create("expiring", {"ttl": "5s"}, drop_expired=True)
     load.create("evicting", {"max_messages": 200, "on_limit": "drop"})
     load.create("cancelled")
     load.create("filtered", filter=["wanted"])
@@ -61,23 +67,23 @@ def test_the_rates_are_those_of_the_load_while_messages_are_cancelled_expired_an
     load.create(LONG_NAME)
     assert api.ok("GET", f"{load.path('burst')}/activity")["rates"] is None
 
-    # This is the load of 20 s. It is collected in two halves.
-    for name, count in {"expiring": 400, "evicting": 500, "cancelled": 100, "filtered": 100, "burst": 1_000}.items():
+    # This is the load of 20 s, collected in two parts.
+    for name, count in {"expiring": 400, "evicting": 500, "cancelled": 100, "filtered": 100, "burst": 490}.items():
         load.publish(name, count)
-    load.publish("burst", 1_000, delay="1d")
+    load.publish("burst", 110, delay="1d")
     load.consume("expiring", 100)
     load.consume("evicting", 100)
     api.ok("POST", f"{load.path('cancelled')}/messages/edit", {"action": "cancel", "offsets": list(range(100))})
-    load.advance("10s")
+    load.advance(f"{9_000 - load.elapsed_ms}ms")
     load.publish("cancelled", 100)
     load.publish("filtered", 20, headers={"wanted": "1"})
     load.consume("filtered", 20)
     load.consume("burst", 200)
     wait_until(lambda: api.ok("GET", load.path("expiring"))["backlog"] == 0)
-    load.advance("10s")
+    load.advance("11s")
 
     expected = {
-        "burst": ["100/s", "10/s", "0", "40s"],
+        "burst": ["30/s", "10/s", "0", "16s"],
         "cancelled": ["10/s", "0", "0", "growing"],
         "evicting": ["25/s", "5/s", "15/s", "dropping"],
         "expiring": ["20/s", "5/s", "15/s", "\N{EN DASH}"],

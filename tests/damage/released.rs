@@ -38,18 +38,16 @@ pub fn pin(format: impl Display, made: &Contents) {
     if std::env::var_os("MILLPOND_BLESS").is_some() {
         bless(&format, made);
     }
-    assert_same_bytes(format, made);
+    assert!(*made == read(&format), "the bytes differ from format-{format}");
 }
 
 /// Checks a store of an earlier level. Its durable index is left out, because no other member ever reads that file.
 fn assert_stored(format: impl Display, made: &Contents) {
-    let mut replicated = made.clone();
-    replicated.remove("durable");
-    assert_same_bytes(format, &replicated);
-}
-
-fn assert_same_bytes(format: impl Display, made: &Contents) {
-    assert!(*made == read(&format), "the bytes differ from format-{format}");
+    let [made, stored] = [made.clone(), read(&format)].map(|mut contents| {
+        contents.remove("durable");
+        contents
+    });
+    assert!(made == stored, "the bytes differ from format-{format}");
 }
 
 fn bless(format: impl Display, contents: &Contents) {

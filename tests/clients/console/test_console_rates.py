@@ -23,7 +23,7 @@ class Load:
         self.api = Api(broker)
         # The first collection only marks the start, and a broker collects nothing while its clock stands still.
         wait_until(lambda: self._tick("1ms") and self._points())
-        elapsed = datetime.fromisoformat(self._tick("1ms")) - datetime.fromisoformat(self._points()[0]["start"])
+        elapsed = self._tick("1ms") - datetime.fromisoformat(self._points()[0]["start"])
         self.elapsed_ms = elapsed // timedelta(milliseconds=1)
 
     def create(self, name: str, topic: dict[str, Any] | None = None, **subscription: Any) -> None:
@@ -41,13 +41,13 @@ class Load:
     def advance(self, by: str) -> None:
         """Moves the clock, and waits for the next collection."""
         end = self._tick(by)
-        wait_until(lambda: self._points()[-1]["end"] >= end)
+        wait_until(lambda: datetime.fromisoformat(self._points()[-1]["end"]) >= end)
 
     def path(self, name: str) -> str:
         return f"/v1/topics/{name}/subscriptions/work"
 
-    def _tick(self, by: str) -> str:
-        return str(self.api.ok("POST", "/v1/clock/advance", {"by": by})["now"])
+    def _tick(self, by: str) -> datetime:
+        return datetime.fromisoformat(self.api.ok("POST", "/v1/clock/advance", {"by": by})["now"])
 
     def _points(self) -> Any:
         return self.api.ok("GET", "/v1/stats")["points"]

@@ -3,7 +3,6 @@
 import base64
 import hashlib
 import json
-import json
 import os
 import ssl
 import subprocess

@@ -159,7 +159,7 @@ def test_roots_check_names_each_file_that_the_brokers_user_cannot_read(machine):
 
 SYSTEMCTL = """#!/bin/sh
 case "$*" in
-list-units*millpond-worker*) printf '%s loaded active running\\n' millpond-worker@a.service 'millpond-worker@b\\x2dc.service' ;;
+list-units*millpond-worker*) printf '%s loaded active\\n' millpond-worker@a.service 'millpond-worker@b\\x2dc.service' ;;
 stop* | start*) printf '%s\\n' "$* $(id -nG millpond-worker 2>/dev/null)" >>/srv/calls ;;
 esac
 """

@@ -277,3 +277,40 @@ def test_a_backup_starts_afresh_after_a_bad_piece_although_the_broker_is_idle(st
     newest = broker.cli("backup", "list", "--from", URL, "--limit", "1")["number"]
     assert broker.cli("backup", "verify", "--from", URL, "--backup", str(newest))["restored"] == 1
     assert garbled[0] in broker.run("backup", "verify", "--from", URL).stdout
+
+
+def add_piece(broker, store):
+    """Backs up one more message, and returns the name of the piece that has it."""
+    before = set(store.objects)
+    broker.cli("send", "orders", "a")
+    create(broker)
+    return next(key for key in store.objects if "/data/" in key and key not in before)
+
+
+def prune(broker, keep):
+    broker.cli("backup", "prune", "--from", URL, "--keep", str(keep))
+
+
+def test_a_prune_spares_an_earlier_backup_if_the_verified_one_has_lost_a_piece(running, store):
+    pieces = [add_piece(running, store) for _ in range(4)]
+    prune(running, 3)
+    del store.objects[pieces[2]]
+    prune(running, 1)
+    assert running.cli("backup", "verify", "--from", URL, "--backup", "2")["restored"] == 1
+
+
+def test_a_missing_piece_is_uploaded_again_for_every_backup_that_needs_it(running, store):
+    pieces = [add_piece(running, store) for _ in range(3)]
+    del store.objects[pieces[1]]
+    prune(running, 2)
+    create(running)
+    assert len({key.split("/")[2] for key in store.objects if "/data/" in key}) == 1
+    assert running.run("backup", "verify", "--from", URL).returncode == 0
+
+
+def test_an_unreadable_record_of_verification_stops_no_backup_and_no_prune(running, store):
+    create(running)
+    store.intercept = lambda request: error(403, "AccessDenied") if request.key == "p/verified" else None
+    assert create(running) == 2
+    prune(running, 1)
+    assert "p/backups/000000000001" not in store.objects

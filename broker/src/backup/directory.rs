@@ -10,6 +10,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::hold::HOLD;
+use super::read_back::VERIFIED;
 use super::repository::{BACKUPS, DATA, LATEST, PENDING, PRUNING};
 use crate::host::random_id;
 use crate::outbound::causes;
@@ -91,7 +92,8 @@ pub(super) fn remove_staged(root: &Path, before: SystemTime) -> io::Result<u64> 
             let parts = name.to_str().and_then(|name| name.split_once('#'));
             // The root may also have the files of other programs.
             let is_staged = parts.is_some_and(|(object, number)| {
-                is_number(number) && (directory != root || [LATEST, HOLD].contains(&object))
+                is_number(number)
+                    && (directory != root || [LATEST, HOLD, VERIFIED].contains(&object))
             });
             if is_staged
                 && let Ok(file) = entry.metadata()

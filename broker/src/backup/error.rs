@@ -25,6 +25,9 @@ pub enum BackupError {
     Truncated { object: String, bytes: u64, expected: u64 },
     #[error("{object} is corrupt: it fails its checksum")]
     Corrupt { object: String },
+    /// The listing of a part shows that a piece is missing or truncated.
+    #[error("{0}")]
+    Incomplete(Box<BackupError>),
     #[error("the pieces of {file} in {object} do not form that file: {defect}")]
     Misfit { object: String, file: String, defect: JoinDefect },
     #[error("{object} was written by a newer Millpond; use that version")]
@@ -111,7 +114,7 @@ impl BackupError {
         match self {
             Self::Missing { .. } | Self::Truncated { .. } | Self::Corrupt { .. } => true,
             Self::LostMessages(_) | Self::UnusableLog(_) | Self::BadObject { .. } => true,
-            Self::Misfit { .. } => true,
+            Self::Incomplete(_) | Self::Misfit { .. } => true,
             Self::Source(error) => error.code == ErrorCode::Corrupt,
             _ => false,
         }

@@ -18,7 +18,7 @@ use super::record::{Backup, Part};
 use super::{BackupError, Progress, Repository};
 use crate::status::cluster_state::BackupId;
 
-const VERIFIED: &str = "verified";
+pub(super) const VERIFIED: &str = "verified";
 /// The most downloads in flight. Each holds one piece in memory.
 const READS_MAX: usize = 2;
 
@@ -37,6 +37,9 @@ pub struct Verifier<'a> {
 pub struct Unverified {
     pub number: u64,
     pub problem: String,
+    /// Whether a listing shows the problem, so that the next upload after one cures it.
+    #[serde(default)]
+    pub(super) is_incomplete: bool,
 }
 
 /// The contents of the object `verified`. No field may be renamed.
@@ -69,22 +72,28 @@ impl<'a> Verifier<'a> {
             Err(error) if !error.is_corruption() => return Err(error),
             Err(error) if self.repository.is_pruned(number).await? => return Err(error),
             Err(error) => {
-                self.state.failed = Some(Unverified { number, problem: error.to_string() });
+                let problem = error.to_string();
+                let is_incomplete = matches!(error, BackupError::Incomplete(_));
+                self.state.failed = Some(Unverified { number, problem, is_incomplete });
             }
         }
         self.save().await;
         Ok(())
     }
 
-    /// Verifies the newest backup, and returns the newest that has passed. If none has, it tries each earlier one.
+    /// Verifies the newest backup, and returns the newest that has passed.
+    ///
+    /// After a failure it checks that one again, because it may need the same pieces. If it fails too, or if none has
+    /// passed, it tries each earlier backup.
     pub async fn newest_verified(
         &mut self,
         progress: Progress<'_>,
     ) -> Result<Option<u64>, BackupError> {
         self.verify_newest(progress).await?;
-        if self.state.failed.is_some() && !self.has_passed_backup().await? {
-            self.state.passed = None;
-            for number in self.repository.numbers().await?.into_iter().rev() {
+        if self.state.failed.is_some() {
+            let passed = self.state.passed.map(|passed| passed.number);
+            let numbers = self.repository.numbers().await?;
+            for number in passed.into_iter().chain(numbers.into_iter().rev()) {
                 match self.verify(number, progress).await {
                     Ok(()) => break,
                     Err(error) if error.is_corruption() => {}
@@ -118,17 +127,6 @@ impl<'a> Verifier<'a> {
             && self.repository.write(VERIFIED, &self.state).await.is_ok()
         {
             self.stored = Some(self.state.clone());
-        }
-    }
-
-    /// Returns whether the store still has the backup that last passed.
-    async fn has_passed_backup(&self) -> Result<bool, BackupError> {
-        let Some(passed) = self.state.passed else {
-            return Ok(false);
-        };
-        match self.repository.backup(passed.number).await {
-            Err(error) if error.is_corruption() => Ok(false),
-            backup => Ok(backup?.id() == passed),
         }
     }
 
@@ -223,10 +221,10 @@ impl Repository {
         Ok(self.verification().await?.failed)
     }
 
-    /// Reads the object `verified`. If it is lost, everything is verified again.
+    /// Reads the object `verified`. If it is lost or unreadable, as another user's may be, everything is verified again.
     async fn verification(&self) -> Result<Verification, BackupError> {
         match self.read(VERIFIED).await {
-            Err(error) if error.is_corruption() => Ok(Verification::default()),
+            Err(error) if !error.is_retriable() => Ok(Verification::default()),
             read => read,
         }
     }
@@ -239,6 +237,11 @@ impl Repository {
         mut visit: impl FnMut(Bytes) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let mut tiles = self.tiles(&part.key, part.range.clone()).await?;
+        let is_gap = |tile: &&Tile| matches!(tile, Tile::Gap(..));
+        if let Some(Tile::Gap(range, claimant)) = tiles.iter().find(is_gap) {
+            let error = self.gap_error(&part.key, range.start, claimant.as_ref());
+            return Err(BackupError::Incomplete(Box::new(error)));
+        }
         tiles.retain(|tile| !matches!(tile, Tile::Stored(_, range) if range.end <= start));
         let reads = stream::iter(tiles).map(|tile| self.read_tile(&part.key, tile));
         let mut reads = reads.buffered(READS_MAX);

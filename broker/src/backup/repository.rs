@@ -138,12 +138,8 @@ impl Repository {
     ) -> Result<(u64, Bytes), BackupError> {
         let (piece, range) = match tile {
             Tile::Stored(piece, range) => (piece, range),
-            Tile::Gap(_, Some(piece)) => {
-                return Err(self.truncated(key, &piece, piece.stored_bytes));
-            }
-            Tile::Gap(range, None) => {
-                let object = self.url(&format!("{DATA}/{key}/{:012x}-*", range.start));
-                return Err(BackupError::Missing { object });
+            Tile::Gap(range, claimant) => {
+                return Err(self.gap_error(key, range.start, claimant.as_ref()));
             }
         };
         let name = piece_name(key, &piece);
@@ -156,6 +152,16 @@ impl Repository {
             .ok_or_else(|| BackupError::Corrupt { object: self.url(&name) })?;
         let within = |position: u64| (position - piece.range.start) as usize;
         Ok((range.start, bytes.slice(within(range.start)..within(range.end))))
+    }
+
+    /// Names the object that should have a part's bytes from `start` on. `claimant` is the truncated one, if any.
+    pub(super) fn gap_error(&self, key: &str, start: u64, claimant: Option<&Piece>) -> BackupError {
+        match claimant {
+            Some(piece) => self.truncated(key, piece, piece.stored_bytes),
+            None => {
+                BackupError::Missing { object: self.url(&format!("{DATA}/{key}/{start:012x}-*")) }
+            }
+        }
     }
 
     pub(super) async fn write_piece(

@@ -298,7 +298,8 @@ impl<'a, S: Source> Uploader<'a, S> {
     }
 
     /// Returns the fresh start that the backup `next` follows. That is `next` itself, if one since the last has failed
-    /// its verification.
+    /// its verification. One that is only incomplete needs none, because uploading what it lacks also cures those
+    /// before it, and needs no room for a second copy.
     async fn fresh_start(
         &self,
         previous: &Backup,
@@ -310,7 +311,8 @@ impl<'a, S: Source> Uploader<'a, S> {
         }
         let since = last.map_or(0, |last| last.number)..next.number;
         let failure = self.repository.failed_verification().await?;
-        if failure.is_some_and(|failure| since.contains(&failure.number)) {
+        if failure.is_some_and(|failure| since.contains(&failure.number) && !failure.is_incomplete)
+        {
             return Ok(Some(next));
         }
         Ok(last)

@@ -207,14 +207,14 @@ impl FailedBackup {
         let Self { number, problem, replaced_at } = self;
         let remedy = match replaced_at {
             None => {
-                "check the store; the backup starts afresh by itself, at most once an hour, and the newest verified one is kept"
+                "check the store; the backup uploads what is missing, or starts afresh at most once an hour, and the newest verified one is kept"
             }
             Some(at) if at.elapsed() < LOSS_REPORTED_FOR => {
-                "a later backup is intact; check the store, and run `millpond backup verify` to see which earlier ones are not"
+                "a later backup is intact; check the store, and run `millpond backup verify` to see whether the earlier ones are"
             }
             Some(_) => return None,
         };
-        let problem = format!("backup {number} cannot be restored ({problem})");
+        let problem = format!("backup {number} has failed its verification ({problem})");
         Some(Kind::BackupFailing.finding(&problem, remedy))
     }
 }

@@ -17,7 +17,7 @@ pub(super) struct Verifying<'a> {
     /// Says that the location is this broker's, and may have a new backup.
     pub checked: Notify,
     has_failed: Cell<bool>,
-    /// Asks the writer for a backup even if the log has not changed, because that one starts afresh.
+    /// Asks the writer for a backup even if the log has not changed, because that one fills the gaps or starts afresh.
     pub wants_backup: Cell<bool>,
 }
 

@@ -357,7 +357,7 @@ async fn newest_verified(repository: &Repository, format: Format) -> Result<Opti
     drop(meter);
     if let Some(failure) = verifier.failure() {
         let text = format!(
-            "backup {} cannot be restored ({}); run `millpond backup create`, which starts afresh at most once an hour",
+            "backup {} cannot be restored ({}); run `millpond backup create`, which uploads what is missing, or starts afresh at most once an hour",
             failure.number, failure.problem
         );
         output::warn(format, text);

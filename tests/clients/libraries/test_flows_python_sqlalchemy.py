@@ -7,9 +7,9 @@ import millpond
 import pytest
 from millpond import current_job
 from millpond.testing import Recorder
-from sqlalchemy import NullPool, create_engine, select, text
+from sqlalchemy import ForeignKey, NullPool, create_engine, event, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
 
 class Base(DeclarativeBase):
@@ -20,6 +20,13 @@ class Payment(Base):
     __tablename__ = "payments"
     id: Mapped[int] = mapped_column(primary_key=True)
     cents: Mapped[int] = mapped_column(default=0)
+    notes: Mapped[list["Note"]] = relationship()
+
+
+class Note(Base):
+    __tablename__ = "notes"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    payment_id: Mapped[int | None] = mapped_column(ForeignKey("payments.id"))
 
 
 INSERT = text("INSERT INTO payments VALUES (7, 0)")
@@ -30,6 +37,7 @@ WRITES = {
     "commented": lambda session, _: session.execute(text("/* fee */ UPDATE payments SET cents = 1")),
     "added": lambda session, _: session.add(Payment(id=7)),
     "flushed": lambda session, _: (session.add(Payment(id=7)), session.flush()),
+    "bulk": lambda session, _: session.bulk_save_objects([Payment(id=7)]),
     "released": lambda session, _: (session.begin_nested(), session.execute(INSERT))[0].commit(),
     "changed": lambda _, payment: setattr(payment, "cents", 1),
     "deleted": lambda session, payment: session.delete(payment),
@@ -44,7 +52,7 @@ def engine(request, tmp_path):
     engine = create_engine(url, poolclass=NullPool)
     Base.metadata.create_all(engine)
     with Session(engine) as session, session.begin():
-        session.add(Payment(id=1))
+        session.add(Payment(id=1, notes=[Note(id=1)]))
     return engine
 
 
@@ -105,6 +113,35 @@ def test_a_step_that_only_reads_is_stored_even_if_it_flushes_earlier_changes(eng
             assert current_job().step("list", lambda: sorted(session.scalars(select(Payment.id)))) == [1, 7, 8]
 
     assert not is_refused(pay)
+
+
+@pytest.mark.parametrize("has_listener", [False, True])
+def test_what_a_flush_of_earlier_changes_adds_is_not_the_steps_own(engine, has_listener):
+    def pay() -> None:
+        with Session(engine) as session:
+            if has_listener:
+                event.listen(session, "before_flush", lambda *_: session.add(Note(id=2)))
+            # The flush also clears the note's foreign key.
+            session.delete(session.get(Payment, 1))
+            assert current_job().step("list", lambda: list(session.scalars(select(Payment.id)))) == []
+
+    assert not is_refused(pay)
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_a_step_answers_for_its_change_to_an_object_that_had_changed_before(engine, flushes):
+    def pay() -> None:
+        def charge() -> None:
+            payment.cents = 2
+            if flushes:
+                session.flush()
+
+        with Session(engine) as session:
+            payment = session.get_one(Payment, 1)
+            payment.cents = 1
+            current_job().step("charge", charge)
+
+    assert is_refused(pay)
 
 
 def test_a_connection_that_commits_by_itself_leaves_nothing_uncommitted(engine):

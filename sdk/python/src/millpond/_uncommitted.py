@@ -29,6 +29,8 @@ class StepWrites:
         self.is_test = is_test
         self.transactions: set[Any] = set()
         self.earlier = {session: _unflushed(session) for session in _own_sessions()}
+        self.only_earlier: set[Any] = set()
+        """The sessions whose flush began without a change of this step. A flush may change further objects itself."""
 
     def are_uncommitted(self) -> bool:
         return any(one.is_active for one in list(self.transactions)) or any(map(self.has_changed, _own_sessions()))
@@ -58,7 +60,7 @@ def watch_sqlalchemy() -> None:
             if module not in _watched and (kind := getattr(sys.modules.get(module), target, None)):
                 _watched.add(module)
                 for event, listener in listeners.items():
-                    sys.modules["sqlalchemy.event"].listen(kind, event, listener)
+                    sys.modules["sqlalchemy.event"].listen(kind, event, listener, insert=event == "before_flush")
 
 
 def _note_statement(connection: Any, cursor: Any, statement: str, _values: object, context: Any, _many: bool) -> None:
@@ -67,7 +69,7 @@ def _note_statement(connection: Any, cursor: Any, statement: str, _values: objec
     has_changed_rows = cursor.description is None and cursor.rowcount > 0
     if not (has_changed_rows or getattr(context, "is_crud", False) or _WRITE.match(statement)):
         return
-    flushes_earlier = any(session._flushing and not writes.has_changed(session) for session in _own_sessions())
+    flushes_earlier = any(session._flushing for session in list(writes.only_earlier))
     if not flushes_earlier and not _autocommits(connection) and (transaction := connection.get_transaction()):
         writes.transactions.add(transaction)
 
@@ -76,8 +78,17 @@ def _note_session(session: Any, _: object) -> None:
     _own_sessions().add(session)
 
 
+def _note_flush_start(session: Any, *_: object) -> None:
+    """Runs before the application's listeners, whose changes are part of the flush."""
+    if writes := _step_writes.get():
+        writes.only_earlier.discard(session)
+        if not writes.has_changed(session):
+            writes.only_earlier.add(session)
+
+
 def _note_flush(session: Any, _: object) -> None:
     if writes := _step_writes.get():
+        writes.only_earlier.discard(session)
         writes.earlier.pop(session, None)
 
 
@@ -90,7 +101,8 @@ def _note_commit(session: Any) -> None:
 _SESSION_LISTENERS = {
     "after_transaction_create": _note_session,
     "after_attach": _note_session,
-    "after_flush": _note_flush,
+    "before_flush": _note_flush_start,
+    "after_flush_postexec": _note_flush,
     "after_commit": _note_commit,
 }
 
@@ -100,8 +112,16 @@ def _own_sessions() -> WeakSet[Any]:
     return _sessions.setdefault(task or threading.current_thread(), WeakSet())
 
 
-def _unflushed(session: Any) -> dict[int, object]:
-    return {id(one): one for one in (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))}
+def _unflushed(session: Any) -> dict[object, object]:
+    """Has an entry for each changed object and each new value of its columns. It keeps them alive, for their `id`."""
+    changes: dict[object, object] = {}
+    for one in (*session.new, *session.deleted, *filter(session.is_modified, session.dirty)):
+        changes[id(one)] = one
+        state = sys.modules["sqlalchemy"].inspect(one)
+        for name in state.committed_state.keys() & state.mapper.column_attrs.keys():
+            value = state.dict.get(name)
+            changes[id(one), name, id(value)] = value
+    return changes
 
 
 def _autocommits(connection: Any) -> bool:

@@ -124,6 +124,10 @@ def test_a_task_shows_why_its_follow_up_died_and_lists_count_the_parts(broker: B
     console.open(f"{SUBSCRIPTION}/messages").main.get_by_label(f"Select message {sent['offset']}").check()
     console.press("Cancel selected")
     expect(console.dialog).to_contain_text("This also cancels 5 unfinished parts")
+    console.page.keyboard.press("Escape")
+    console.main.get_by_label("Select this page").check()
+    console.press("Cancel selected")
+    expect(console.dialog).to_contain_text(re.compile("6 messages .* 5 unfinished parts .* less any already counted"))
 
 
 def test_cancelling_a_follow_up_cancels_its_unfinished_parts(broker: Broker, api: Api, tab: Tab) -> None:

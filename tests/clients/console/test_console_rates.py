@@ -111,3 +111,17 @@ def test_the_rates_are_those_of_the_load_while_messages_are_cancelled_expired_an
     load.advance("1m")
     assert api.ok("GET", f"{load.path('evicting')}/activity")["rates"]["dropped_per_s"] == 0
     expect(console.main.locator(".title")).not_to_contain_text("Dropping")
+
+
+def test_the_time_to_empty_is_a_minimum_if_scheduled_messages_come_due_within_it(
+    start_broker: Callable[..., Broker], tab: Tab
+) -> None:
+    broker = start_broker(args=["--manual-clock"])
+    load = Load(broker)
+    load.create("reminders")
+    load.publish("reminders", 70)
+    load.publish("reminders", 100, delay="30s")
+    load.advance("1s")
+    load.consume("reminders", 10)
+    load.advance("10s")
+    expect(tab(broker).open("overview").rows("Subscriptions").locator("td").nth(6)).to_have_text("over 1m")

@@ -39,5 +39,7 @@ export function retryEffect({ dead, removed, unfinished, partial }) {
  */
 export function reachText(action, parts = 0) {
   const [verb, state] = action === "cancel" ? ["cancels", "unfinished"] : ["retries", "dead"];
-  return parts > 0 ? ` This also ${verb} ${plural(parts, `${state} part`)} of the follow-ups among them.` : "";
+  if (parts === 0) return "";
+  // The broker counts a part that is selected itself among the matches too.
+  return ` This also ${verb} ${plural(parts, `${state} part`)} of the follow-ups among them, less any already counted.`;
 }

@@ -14,6 +14,8 @@ pub struct Syntax<'a> {
     text: &'a str,
     /// At most the length of `text`.
     at: usize,
+    /// Whether the next word is a pattern of `case`, or its `esac`.
+    expects_pattern: bool,
 }
 
 /// A simple command, or a group in brackets.
@@ -35,8 +37,14 @@ enum Nesting {
 impl<'a> Syntax<'a> {
     pub fn of(command: &'a str) -> Self {
         let text = command.trim_start();
-        let mut syntax =
-            Self { pipelines: Vec::new(), has_pipe: false, obstacle: None, text, at: 0 };
+        let mut syntax = Self {
+            pipelines: Vec::new(),
+            has_pipe: false,
+            obstacle: None,
+            text,
+            at: 0,
+            expects_pattern: false,
+        };
         let mut separator = None;
         while syntax.at < text.len() {
             if let Some(separator) = separator {
@@ -55,7 +63,7 @@ impl<'a> Syntax<'a> {
     /// Reads a pipeline and its terminator. Returns the obstacle that this becomes if another pipeline follows.
     fn pipeline(&mut self) -> Option<&'static str> {
         let mut stages = vec![self.stage()];
-        while self.rest().starts_with(b"|") && !self.rest().starts_with(b"||") {
+        while self.is_at_bar() {
             self.has_pipe = true;
             self.skip(1);
             if self.rest().starts_with(b"&") {
@@ -63,10 +71,12 @@ impl<'a> Syntax<'a> {
             }
             stages.push(self.stage());
         }
+        self.expects_pattern =
+            self.rest().starts_with(b";;") || stages.last().is_some_and(Stage::is_head_of_case);
         self.pipelines.push(stages);
         let is_and = self.rest().starts_with(b"&&");
         match self.rest() {
-            [b'&', b'&', ..] => self.skip(2),
+            [b'&', b'&', ..] | [b';', b';', ..] => self.skip(2),
             [b'|', b'|', ..] => {
                 self.note("`||`");
                 self.skip(2);
@@ -86,7 +96,8 @@ impl<'a> Syntax<'a> {
         let start = self.at;
         let mut stage = Stage::default();
         while self.rest().first().is_some_and(|byte| !DELIMITERS.contains(byte)) {
-            stage.words.push(self.word());
+            let is_pattern = std::mem::take(&mut self.expects_pattern) || stage.is_head_of_case();
+            stage.words.push(if is_pattern { self.pattern() } else { self.word() });
             stage.text = &self.text[start..self.at];
             self.skip_blanks(b" \t");
         }
@@ -94,6 +105,21 @@ impl<'a> Syntax<'a> {
             self.note("`!`");
         }
         stage
+    }
+
+    /// Reads the alternatives of a pattern of `case`, whose bars are no pipes.
+    fn pattern(&mut self) -> &'a str {
+        let start = self.at;
+        loop {
+            let word = self.word();
+            let end = self.at;
+            self.skip_blanks(b" \t");
+            if word == "esac" || word.contains(')') || !self.is_at_bar() {
+                return &self.text[start..end];
+            }
+            self.skip(1);
+            self.skip_blanks(b" \t");
+        }
     }
 
     fn word(&mut self) -> &'a str {
@@ -121,7 +147,7 @@ impl<'a> Syntax<'a> {
             [b'\\', ..] => return 2,
             // Each stage has a shell of its own, so these two would not be shared.
             [b'$', b'$', ..] => self.note("`$$`"),
-            [b':', b'=', ..] if is_parameter => self.note("`${NAME:=VALUE}`"),
+            [b'=', ..] if is_parameter && self.follows_name() => self.note("`${NAME=VALUE}`"),
             [byte, ..] if inner.map(Nesting::end) == Some(*byte) => _ = open.pop(),
             [b'"', ..] => open.push(Nesting::Quotes),
             [b'`', ..] => open.push(Nesting::Commands { end: b'`' }),
@@ -195,6 +221,16 @@ impl<'a> Syntax<'a> {
         self.at = self.text.len().min(self.at + bytes);
     }
 
+    fn is_at_bar(&self) -> bool {
+        self.rest().starts_with(b"|") && !self.rest().starts_with(b"||")
+    }
+
+    /// Returns whether the text so far ends with `${NAME` or `${NAME:`.
+    fn follows_name(&self) -> bool {
+        let before = self.text[..self.at].trim_end_matches(':');
+        before.trim_end_matches(|c: char| c.is_ascii_alphanumeric() || c == '_').ends_with("${")
+    }
+
     fn rest(&self) -> &'a [u8] {
         &self.text.as_bytes()[self.at..]
     }
@@ -204,6 +240,10 @@ impl Stage<'_> {
     /// Returns the first word after the assignments, or an empty one.
     pub fn program(&self) -> &str {
         self.words.iter().find(|word| !word.contains('=')).unwrap_or(&"")
+    }
+
+    fn is_head_of_case(&self) -> bool {
+        matches!(self.words[..], ["case", _, "in"] | ["then" | "else" | "do", "case", _, "in"])
     }
 
     pub fn defines_function(&self) -> bool {
@@ -256,6 +296,8 @@ mod tests {
             "a >| b # don't | c",
             "psql <<E\nselect 'a' || b\nE",
             "case $(cat) in a) b || c;; esac",
+            "read a; case $a in b|c|d) e;; f | g) h;; esac",
+            "case $a in\n  b|c) d ;;\n  'e'|f*) g ;;\nesac",
         ] {
             assert!(!Syntax::of(command).has_pipe, "{command}");
         }
@@ -265,6 +307,7 @@ mod tests {
     fn a_plain_command_is_split_into_its_stages() {
         for (command, expected) in [
             ("a|b 2>&1|c", "a, b 2>&1, c"),
+            ("a ${B:-c=d} | e", "a ${B:-c=d}, e"),
             (
                 "\ncd \"$HOME\" && A=$(b c) d &&\n e | # f's\n g \\\n h;\n",
                 "cd \"$HOME\"; A=$(b c) d; e, g \\\n h",
@@ -300,6 +343,11 @@ mod tests {
             "a 'b | c",
             "a > $$ && b $$ | c",
             "a ${B:=c} && d $B | e",
+            "a ${B=c} && d $B | e",
+            "case $a in b|c) d | e;; esac",
+            "case $a in b|c)d|e;; esac",
+            "case $a in b) c;; esac | d",
+            "a \\;; b | c",
             "export A=1 && b | c",
             "A=$(b c d) && e | f",
             "\"$A\" && b | c",

@@ -41,6 +41,21 @@ def test_a_list_keeps_its_ticks_search_and_position_while_a_letter_is_open(broke
     expect(console.section("Dead letters").locator(".empty")).to_have_text("Nothing is left on this page")
 
 
+def test_a_tick_does_not_pass_to_the_letter_of_a_recreated_topic(broker: Broker, tab: Tab) -> None:
+    api = Api(broker).with_billing()
+    fail(api, "timeout")
+    console = tab(broker).open(f"{SUBSCRIPTION}/dead")
+    console.main.get_by_label("Select message 0").check()
+    console.main.get_by_role("link", name="0", exact=True).click()
+    expect(console.section("Timeline")).to_be_visible()
+    api.ok("POST", f"{BILLING}/dead/purge")
+    api.ok("DELETE", f"{ORDERS}?force=true")
+    fail(api.with_billing(), "overloaded")
+    console.page.go_back()
+    expect(console.rows("Dead letters")).to_contain_text(["overloaded"])
+    expect(console.main.get_by_label("Select message 0")).not_to_be_checked()
+
+
 def test_a_found_dead_letter_opens_without_a_history(broker: Broker, tab: Tab) -> None:
     api = Api(broker).with_billing()
     fail(api, "declined")

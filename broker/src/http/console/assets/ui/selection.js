@@ -41,12 +41,24 @@ const SEARCH_MS = 3_000;
 export async function loadListing(visit, fetchRows) {
   const chosen = visit.remember("chosen", () => /** @type {Map<Int, T>} */ (new Map()));
   try {
-    return { ...(await visit.latest("rows", (signal) => fillPage(fetchRows, signal))), chosen };
+    const page = await visit.latest("rows", (signal) => fillPage(fetchRows, signal));
+    if (hasOtherMessages(page.rows, chosen)) chosen.clear();
+    return { ...page, chosen };
   } catch (error) {
     if (!(error instanceof ApiError && error.status === 400)) throw error;
     return { rows: [], next: null, chosen, refusal: errorText(error) };
   }
 }
+
+/**
+ * Returns whether a ticked offset now has another message, as after its topic was deleted and created again.
+ * @type {(rows: unknown[], chosen: Map<Int, unknown>) => boolean}
+ */
+const hasOtherMessages = (rows, chosen) =>
+  /** @type {Stored[]} */ (rows).some((row) => {
+    const ticked = /** @type {Stored | undefined} */ (chosen.get(row.offset));
+    return ticked !== undefined && ticked.published_at !== row.published_at;
+  });
 
 /**
  * Fills a page. The broker searches only briefly for each request, and may return few rows or none.

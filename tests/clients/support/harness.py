@@ -78,7 +78,9 @@ class Broker:
         command = [self.binary, "serve", "--config", str(self.config), "--data", str(self.data)]
         command += ["--listen", self.listen, "--api", self.api, "--http", self.http, *self.args, *args]
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(command, env=os.environ | self.variables, stdout=subprocess.PIPE, stderr=log)
+            self.process = subprocess.Popen(
+                command, env=os.environ | self.variables, stdout=subprocess.PIPE, stderr=log
+            )
         assert self.process.stdout is not None
         if not self.process.stdout.readline():
             raise RuntimeError(f"the broker did not start:\n{self.log.read_text()}")

@@ -139,7 +139,9 @@ def test_a_directory_keeps_its_jobs_and_declarations_and_a_worker_finishes_them(
         assert (config["max_in_flight"], config["lease_ms"]) == (60, 40_000)
 
     # This ends the lease, the backoff and the delay, and passes one slot of the schedule.
-    api.ok("POST", "/v1/clock/advance", {"by": "40d"})
+    # On a slow machine, one request for all 40 days would time out.
+    for _ in range(8):
+        api.ok("POST", "/v1/clock/advance", {"by": "5d"})
     for name, shop in shops.items():
         finish(
             shop,

@@ -50,9 +50,9 @@ fn a_corrupt_member_waits_for_space_for_its_copy() {
     publish(&cluster, "bulk", LOG_BYTES);
     cluster.wait_until_healthy();
     cluster.terminate(MEMBER);
-    // Without one of its old segments, the member can run until it is repaired.
+    // Without an old segment, the member can run until it is repaired. Raft may still need the later ones at startup.
     let segments = segments(&cluster, MEMBER);
-    fs::write(&segments[segments.len() / 2], "").expect("an empty segment");
+    fs::write(&segments[2], "").expect("an empty segment");
     start_without_space(&mut cluster);
     assert!(cluster.log_of(MEMBER).contains("replaced with an intact copy"));
 }

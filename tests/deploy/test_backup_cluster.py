@@ -158,6 +158,25 @@ def stored(broker):
     return [(row["offset"], row["payload"]) for row in map(json.loads, done.stdout.splitlines())]
 
 
+def expire_markers(directory, server, prefix):
+    """Deletes the markers of prunes that a failover has cut short, for which a backup may otherwise wait 10 minutes."""
+
+    def markers():
+        if server:
+            return set(server.objects(f"{prefix}/pruning"))
+        return {path for path in directory.glob("backups/pruning/*") if path.is_file()}
+
+    left = markers()
+    # A running prune removes its own.
+    with suppress(TimeoutError):
+        wait_until(lambda: not left & markers(), 10)
+    for marker in left & markers():
+        if server:
+            server.delete(marker)
+        else:
+            marker.unlink(missing_ok=True)
+
+
 @pytest.fixture
 def site(cluster, tmp_path, faults_library):
     return Site(cluster, f"file://{tmp_path}/backups", faults_library)
@@ -166,8 +185,9 @@ def site(cluster, tmp_path, faults_library):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_backup_of_a_random_history_restores(site, seed, request, tmp_path, monkeypatch):
     rng = random.Random(seed)
-    if seed % 2:
-        for name, value in request.getfixturevalue("s3").env().items():
+    server = request.getfixturevalue("s3") if seed % 2 else None
+    if server:
+        for name, value in server.env().items():
             monkeypatch.setenv(name, value)
         site.url = f"s3://{BUCKET}/history-{seed}"
     members = site.cluster.members
@@ -184,6 +204,7 @@ def test_every_backup_of_a_random_history_restores(site, seed, request, tmp_path
             end()
             leader.start()
         site.transfer(successor)
+        expire_markers(tmp_path, server, f"history-{seed}")
         site.send(rng.randint(4, 24))
         if rng.random() < 0.8:
             site.back_up()

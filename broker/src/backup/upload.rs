@@ -298,8 +298,8 @@ impl<'a, S: Source> Uploader<'a, S> {
     }
 
     /// Returns the fresh start that the backup `next` follows. That is `next` itself, if one since the last has failed
-    /// its verification. One that is only incomplete needs none, because uploading what it lacks also cures those
-    /// before it, and needs no room for a second copy.
+    /// its verification. A backup that only lacks pieces causes no fresh start. Uploading those again also repairs the
+    /// earlier backups, and needs no room for a second copy.
     async fn fresh_start(
         &self,
         previous: &Backup,

@@ -14,9 +14,10 @@ use crate::status::cluster_state::Serving;
 /// Checks a client's protocol versions and its name.
 pub fn check_hello(hello: &Hello) -> Result<(), WireError> {
     if hello.version_min > VERSION_MAX || hello.version_max < VERSION_MIN {
-        let advice = match hello.version_max < VERSION_MIN {
-            true => format!("upgrade the client to {OLDEST_RELEASE} or later"),
-            false => "upgrade the broker".to_owned(),
+        let advice = if hello.version_max < VERSION_MIN {
+            format!("upgrade the client to {OLDEST_RELEASE} or later")
+        } else {
+            "upgrade the broker".to_owned()
         };
         let text = format!(
             "the client speaks protocol versions {} to {}, but this broker needs version {VERSION_MAX}; {advice}",

@@ -325,9 +325,6 @@ fn a_drop_is_logged_with_its_topic_and_count() {
     crate::common::wait::until(crate::common::WAIT_MAX, || {
         let text = fs::read_to_string(log.path()).unwrap();
         let mut lines = text.lines().filter(|line| line.contains("dropped its oldest"));
-        match lines.any(|line| line.contains("topic=small messages=1")) {
-            true => Ok(()),
-            false => Err(text),
-        }
+        if lines.any(|line| line.contains("topic=small messages=1")) { Ok(()) } else { Err(text) }
     });
 }

@@ -15,9 +15,10 @@ fn serve(file: &str, variable: &str, arguments: &[&str]) -> Result<String, Strin
     command.env("MILLPOND_PUSH_ALLOW", variable);
     command.args(["serve", "--config", "millpond.toml", "--output", "json"]);
     let output = command.args(arguments).output().unwrap();
-    match output.status.success() {
-        true => Ok(String::from_utf8(output.stdout).unwrap()),
-        false => Err(String::from_utf8(output.stderr).unwrap()),
+    if output.status.success() {
+        Ok(String::from_utf8(output.stdout).unwrap())
+    } else {
+        Err(String::from_utf8(output.stderr).unwrap())
     }
 }
 

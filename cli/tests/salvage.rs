@@ -148,9 +148,10 @@ fn files(log: &Path) -> BTreeMap<String, Vec<u8>> {
         let path = file.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         // The reserve is large and empty, so only its length is compared.
-        let bytes = match name == "reserve" {
-            true => path.metadata().unwrap().len().to_le_bytes().to_vec(),
-            false => std::fs::read(path).unwrap(),
+        let bytes = if name == "reserve" {
+            path.metadata().unwrap().len().to_le_bytes().to_vec()
+        } else {
+            std::fs::read(path).unwrap()
         };
         (name, bytes)
     };
@@ -265,9 +266,10 @@ impl Damaged {
             assert_eq!(wrong.map(|(at, _)| at), None, "wrong bytes");
             assert_eq!(there.len(), expected.len());
             // Nothing records the messages lost at the very end of the log, so they may be missing without a report.
-            match lost.contains(&(MESSAGES - 1)) {
-                true => assert!(damaged.iter().all(|nth| lost.contains(nth) || *nth >= MESSAGES)),
-                false => assert_eq!(damaged, lost),
+            if lost.contains(&(MESSAGES - 1)) {
+                assert!(damaged.iter().all(|nth| lost.contains(nth) || *nth >= MESSAGES))
+            } else {
+                assert_eq!(damaged, lost)
             }
         }
     }
@@ -483,9 +485,12 @@ fn a_truncated_or_missing_segment_loses_its_messages() {
     for ((_, location), harm) in [(covered(), "bodies"), (uncovered(), "state")] {
         let lost = in_file(&location.file);
         for missing in [false, true] {
-            let damaged = Damaged::new(|log| match missing {
-                true => remove(log, &location.file),
-                false => cut(log, &location.file, location.position + 9),
+            let damaged = Damaged::new(|log| {
+                if missing {
+                    remove(log, &location.file)
+                } else {
+                    cut(log, &location.file, location.position + 9)
+                }
             });
             let what = if missing { "missing" } else { "footer" };
             damaged.verify(&location.file, what, harm);

@@ -213,9 +213,12 @@ fn a_worker_reaps_children_that_it_did_not_start() {
     let orphan = worker.line().unwrap();
     assert_eq!(worker.line().as_deref(), Some("a"));
     signal(orphan.parse().unwrap(), "KILL");
-    wait::until(WAIT_MAX, || match is_running(&orphan) {
-        true => Err(format!("process {orphan} is still a zombie")),
-        false => Ok(()),
+    wait::until(WAIT_MAX, || {
+        if is_running(&orphan) {
+            Err(format!("process {orphan} is still a zombie"))
+        } else {
+            Ok(())
+        }
     });
 }
 
@@ -236,9 +239,8 @@ fn cancelling_a_running_message_kills_its_command() {
     let left = broker.ends_with(1, "message cancel orders/work --offset 0").out;
     assert!(left.contains("--running"), "{left}");
     broker.good("message cancel orders/work --offset 0 --running");
-    wait::until(WAIT_MAX, || match is_running(&pid) {
-        true => Err("the command is still running".to_owned()),
-        false => Ok(()),
+    wait::until(WAIT_MAX, || {
+        if is_running(&pid) { Err("the command is still running".to_owned()) } else { Ok(()) }
     });
     assert_eq!(backlog_and_dead(&broker), (json!(0), json!(0)));
 }

@@ -36,9 +36,12 @@ pub fn defer(log: impl FnOnce() + Send + 'static) {
     };
     let subscriber = dispatcher::get_default(Dispatch::clone);
     // Setting the absent subscriber would turn off tracing's `log` feature.
-    let event = move || match subscriber.is::<NoSubscriber>() {
-        true => log(),
-        false => dispatcher::with_default(&subscriber, log),
+    let event = move || {
+        if subscriber.is::<NoSubscriber>() {
+            log()
+        } else {
+            dispatcher::with_default(&subscriber, log)
+        }
     };
     let _ = backlog.try_send(Box::new(event));
 }

@@ -36,9 +36,10 @@ pub fn due_after_failure(
     level: Level,
     now: Timestamp,
 ) -> Timestamp {
-    let wait_ms = match level >= Level::Failures {
-        true => backoff_wait_ms(&config.backoff, attempt.failures, attempt.initial_ms),
-        false => capped_wait_ms(&config.backoff, attempt.failures, attempt.initial_ms),
+    let wait_ms = if level >= Level::Failures {
+        backoff_wait_ms(&config.backoff, attempt.failures, attempt.initial_ms)
+    } else {
+        capped_wait_ms(&config.backoff, attempt.failures, attempt.initial_ms)
     };
     due_after_wait(wait_ms, config.jitter, attempt, now)
 }
@@ -103,10 +104,7 @@ pub fn max_deliveries(config: &SubscriptionConfig, own_attempts: u16) -> u32 {
     let is_supplied = limit == SPARE_DELIVERIES
         || (config.max_attempts > SPARE_DELIVERIES
             && limit == config.max_attempts.saturating_add(SPARE_DELIVERIES));
-    match is_supplied && own_attempts > limit {
-        true => own_attempts + SPARE_DELIVERIES,
-        false => limit,
-    }
+    if is_supplied && own_attempts > limit { own_attempts + SPARE_DELIVERIES } else { limit }
 }
 
 pub fn reason_of_reject(kind: RejectKind) -> DeadReason {

@@ -245,9 +245,10 @@ fn check_preserved(
 ) -> Result<(), String> {
     let after = disk.contents();
     if matches!(verdict, Verdict::ReadOnly | Verdict::Refused) {
-        return match unchanged(damaged, &after) {
-            true => Ok(()),
-            false => Err("a corrupt store was modified".to_owned()),
+        return if unchanged(damaged, &after) {
+            Ok(())
+        } else {
+            Err("a corrupt store was modified".to_owned())
         };
     }
     for (index, entry) in &oracle.entries {

@@ -201,10 +201,8 @@ fn whole_catalogue() {
     let stride: usize = stride.map_or(1, |text| text.parse().expect("the stride is a number"));
     let oracle = golden();
     println!("durability: damage_store_bytes {}", oracle.bytes());
-    let depth = |nth: usize| match nth.is_multiple_of(TWICE_EVERY) {
-        true => Depth::Twice,
-        false => Depth::Once,
-    };
+    let depth =
+        |nth: usize| if nth.is_multiple_of(TWICE_EVERY) { Depth::Twice } else { Depth::Once };
     let tally = run(&oracle, &Catalogue::bits(&oracle), stride, depth);
     tally.print("bits");
     tally.expect_good();

@@ -55,9 +55,10 @@ async fn batches_with_repeats_in_the_middle_are_read_from_the_cache_and_from_the
     for _ in 0..601 + 86 {
         let delivery = next(&mut late).await;
         assert_eq!(text(&delivery).trim_end(), delivery.offset().to_string());
-        match delivery.offset().0 % 7 == 0 && delivery.attempt() == 1 {
-            true => drop(delivery.nack(Nack::new("again"))),
-            false => drop(delivery.ack_later()),
+        if delivery.offset().0 % 7 == 0 && delivery.attempt() == 1 {
+            drop(delivery.nack(Nack::new("again")))
+        } else {
+            drop(delivery.ack_later())
         }
     }
     wait_until(&client, |view| view.backlog == 0).await;

@@ -101,9 +101,10 @@ async fn serve() -> Result<()> {
         builder.api_mut().listen = Some(settings.api);
         builder.push_mut().allow = vec![settings.push_origin];
         builder.cluster_mut().level_max = settings.variant.level;
-        match settings.variant.has_small_steps {
-            true => builder.table_bytes(TABLE_BYTES).manual_clock(),
-            false => builder.manual_clock(),
+        if settings.variant.has_small_steps {
+            builder.table_bytes(TABLE_BYTES).manual_clock()
+        } else {
+            builder.manual_clock()
         }
     });
     let broker = Box::pin(started).await?;

@@ -59,10 +59,7 @@ impl User {
         let account = self.account();
         let may_lose_lease = self.book.evicts() && !account.held.is_empty();
         let counts_leases = may_lose_lease && account.tasks.rows.values().any(Task::is_limited);
-        match account.is_ordered() || counts_leases {
-            true => self.refresh().await,
-            false => Ok(()),
-        }
+        if account.is_ordered() || counts_leases { self.refresh().await } else { Ok(()) }
     }
 
     pub fn record_deliveries(&mut self, leases: Vec<Lease>) -> Result<Vec<Lease>> {

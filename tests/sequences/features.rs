@@ -112,9 +112,10 @@ impl Feature {
             ),
             Self::Priorities => merge(&mut plan.subscription, json!({"priorities": true})),
             Self::Ttl => {
-                match dice.coin() {
-                    true => merge(&mut plan.topic, json!({"ttl_ms": 46_000})),
-                    false => merge(&mut plan.subscription, json!({"max_age_ms": 46_000})),
+                if dice.coin() {
+                    merge(&mut plan.topic, json!({"ttl_ms": 46_000}))
+                } else {
+                    merge(&mut plan.subscription, json!({"max_age_ms": 46_000}))
                 }
                 merge(&mut plan.subscription, json!({"drop_expired": dice.coin()}));
             }
@@ -153,9 +154,10 @@ impl Feature {
                 let has_lanes = [Self::Order, Self::Blocking, Self::Fairness, Self::RatePerKey]
                     .iter()
                     .any(|it| plan.has(*it));
-                match dice.coin() || has_lanes {
-                    true => merge(&mut plan.subscription, json!({"max_in_flight": 3})),
-                    false => merge(&mut plan.subscription, json!({"max_retrying": 1})),
+                if dice.coin() || has_lanes {
+                    merge(&mut plan.subscription, json!({"max_in_flight": 3}))
+                } else {
+                    merge(&mut plan.subscription, json!({"max_retrying": 1}))
                 }
             }
             Self::RatePerKey => merge(
@@ -251,10 +253,7 @@ impl Plan {
         }
         if self.has(Feature::Delay) && dice.pick([true, false, false]) {
             // An SQS queue has a max age of 4 days, which the book does not know.
-            let long_ms = match self.has(Feature::Sqs) {
-                true => 36_000,
-                false => dice.pick(LONG_DELAYS_MS),
-            };
+            let long_ms = if self.has(Feature::Sqs) { 36_000 } else { dice.pick(LONG_DELAYS_MS) };
             message["delay_ms"] = json!(dice.pick([4_000, 36_000, 36_000, long_ms]));
         } else if self.has(Feature::Ttl) && dice.pick([true, false, false]) {
             message["ttl_ms"] = json!(dice.pick([6_000, 26_000]));

@@ -128,9 +128,10 @@ impl Operator {
         let response = self.api.request("POST", &path, &edit).await?;
         // A follow-up may have a second dead letter, whose copy would not wait for the parts.
         let is_second = letter["payload"] == FOLLOW_UP && response.body.contains("lost its place");
-        match is_second || response.body.contains("was deleted") {
-            true => Ok(()),
-            false => response.expect_success(),
+        if is_second || response.body.contains("was deleted") {
+            Ok(())
+        } else {
+            response.expect_success()
         }
     }
 

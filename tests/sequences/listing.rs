@@ -67,14 +67,16 @@ impl Listing {
     /// Reads the counts of the subscription at `path`, and the listings that may have changed. The broker must be at rest.
     pub async fn read_again(&self, api: &Api, path: &str) -> Result<Self> {
         let counts: Counts = api.get(path).await?;
-        let unfinished = match self.is_outdated || counts != self.counts {
-            true => read_unfinished(api, path, "").await?,
-            false => self.unfinished.clone(),
+        let unfinished = if self.is_outdated || counts != self.counts {
+            read_unfinished(api, path, "").await?
+        } else {
+            self.unfinished.clone()
         };
         let deaths = |counts: &Counts| (counts.dead, counts.ledger["dead_lettered"].as_u64());
-        let dead = match self.is_dead_known && deaths(&counts) == deaths(&self.counts) {
-            true => self.dead.clone(),
-            false => read_dead(api, path).await?,
+        let dead = if self.is_dead_known && deaths(&counts) == deaths(&self.counts) {
+            self.dead.clone()
+        } else {
+            read_dead(api, path).await?
         };
         let both = dead.keys().find(|offset| unfinished.contains_key(offset));
         ensure!(both.is_none(), "a message is listed as both unfinished and dead: {both:?}");

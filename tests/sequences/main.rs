@@ -95,9 +95,10 @@ async fn random_sequences_do_what_the_manual_says() {
     let must_reach_all =
         waiting.len() >= Feature::pairs().len() && var("MILLPOND_SEQUENCES_WITH").is_err();
     // Without a number, the run ends once it has tried every pair of features and reached every state.
-    let mut batch = match must_reach_all && var("MILLPOND_SEQUENCES").is_err() {
-        true => sequence::take_all_pairs(&mut waiting),
-        false => std::mem::take(&mut waiting),
+    let mut batch = if must_reach_all && var("MILLPOND_SEQUENCES").is_err() {
+        sequence::take_all_pairs(&mut waiting)
+    } else {
+        std::mem::take(&mut waiting)
     };
     let mut passed = Vec::new();
     loop {

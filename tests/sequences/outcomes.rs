@@ -82,9 +82,10 @@ pub async fn check(user: &mut User) -> Result<()> {
             let is_retained = user.book.is_surely_stored(offset)
                 || user.book.remembers_all()
                 || (offset >= first && found.no_history.is_none());
-            let checked = match is_retained {
-                true => check_retained(user, account, offset, &found),
-                false => check_removed(account, offset, &found),
+            let checked = if is_retained {
+                check_retained(user, account, offset, &found)
+            } else {
+                check_removed(account, offset, &found)
             };
             checked.with_context(|| format!("offset {offset} in `{}`", account.name))?;
             // A trimmed message is listed for as long as its history lasts, which a limit may shorten.

@@ -104,10 +104,8 @@ async fn a_failed_push_holds_back_only_its_own_key(user: &mut User) -> Result<()
     let first = user.book.messages.len() as u64;
     let batch = ["down", "up", "down", "up", "up"].map(|key| user.new_message(key));
     user.write(Write::Batch(batch.to_vec())).await?;
-    let mut choose = |message: &Value| match message["key"] == "up" {
-        true => Outcome::Ack,
-        false => Outcome::Nack,
-    };
+    let mut choose =
+        |message: &Value| if message["key"] == "up" { Outcome::Ack } else { Outcome::Nack };
     let mut pushed = push::round(user, 100, &mut choose).await?;
     // After its only delivery, a message is a dead letter, which may free its key.
     let may_be_freed = user.account().settings["max_deliveries"] == 1;

@@ -153,9 +153,10 @@ pub async fn note_restart(user: &mut User) -> Result<()> {
     };
     let account = &mut user.book.accounts[0];
     let leased = read_unfinished(&user.api, &account.path, "&state=leased").await?;
-    match leased.contains_key(&call.offset) {
-        true => webhook(user).orphans.push(call.offset),
-        false => account.held.retain(|lease| lease.offset != call.offset),
+    if leased.contains_key(&call.offset) {
+        webhook(user).orphans.push(call.offset)
+    } else {
+        account.held.retain(|lease| lease.offset != call.offset)
     }
     Ok(())
 }

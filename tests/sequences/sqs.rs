@@ -39,10 +39,7 @@ impl Queue {
             dead_letter_name: format!("{name}-dead{suffix}"),
             has_groups: is_fifo || plan.has(Feature::Fairness),
         };
-        let mut attributes = match is_fifo {
-            true => json!({"FifoQueue": "true"}),
-            false => json!({}),
-        };
+        let mut attributes = if is_fifo { json!({"FifoQueue": "true"}) } else { json!({}) };
         let create = json!({"QueueName": queue.dead_letter_name, "Attributes": attributes});
         api.sqs("CreateQueue", &create).await?.expect_success()?;
 

@@ -111,15 +111,13 @@ async fn tasks_take_turns_unless_the_order_is_that_of_sending(user: &mut User) -
         None | Some("auto") => !has_one_slot && account.settings["max_retrying"].is_null(),
         Some(order) => order == "fair",
     };
-    match is_fair {
-        true => ensure!(
+    if is_fair {
+        ensure!(
             taken == [0, 3] || taken == [3, 0],
             "a task with a running job passes one without: {taken:?}, from {first}"
-        ),
-        false => ensure!(
-            taken == [0, 1],
-            "jobs do not run in the order of sending: {taken:?}, from {first}"
-        ),
+        )
+    } else {
+        ensure!(taken == [0, 1], "jobs do not run in the order of sending: {taken:?}, from {first}")
     }
     Ok(())
 }
@@ -138,9 +136,8 @@ async fn send(user: &mut User, jobs: &[(&str, &str)]) -> Result<u64> {
 
 /// Gives some jobs an outage failure, and acknowledges the others.
 async fn settle(user: &mut User, leases: Vec<Lease>, fails: impl Fn(u64) -> bool) -> Result<()> {
-    let settlement = |lease: Lease| match fails(lease.offset) {
-        true => (lease, Outcome::Outage),
-        false => (lease, Outcome::Ack),
+    let settlement = |lease: Lease| {
+        if fails(lease.offset) { (lease, Outcome::Outage) } else { (lease, Outcome::Ack) }
     };
     let settlements = Vec::from_iter(leases.into_iter().map(settlement));
     user.settle(&settlements).await

@@ -58,9 +58,10 @@ pub struct Messages<T> {
 impl User {
     /// Creates the topic, the subscriptions and the schedule of the plan.
     pub async fn set_up(api: Api, mut dice: Dice, plan: Plan, name: &str) -> Result<Self> {
-        let queue = match plan.has(Feature::Sqs) {
-            true => Some(Queue::create(&api, &plan, name, &mut dice).await?),
-            false => None,
+        let queue = if plan.has(Feature::Sqs) {
+            Some(Queue::create(&api, &plan, name, &mut dice).await?)
+        } else {
+            None
         };
         let topic_name = queue.as_ref().map_or(name, |queue| &queue.name).to_owned();
         let mut user = Self {
@@ -132,9 +133,10 @@ impl User {
             changed.push(listing != account.listing);
             listings.push(listing);
         }
-        let topic: Option<Value> = match self.book.unclaimed().is_empty() {
-            true => None,
-            false => Some(self.api.get(&self.topic).await?),
+        let topic: Option<Value> = if self.book.unclaimed().is_empty() {
+            None
+        } else {
+            Some(self.api.get(&self.topic).await?)
         };
         self.is_stale = false;
         let effect = self.book.audit(listings, topic.as_ref(), self.api.now_s)?;

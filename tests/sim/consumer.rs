@@ -488,9 +488,10 @@ impl Consumer {
             && position.next > position.committed
             && (cx.is_draining || cx.rng.percent(40))
         {
-            let next = match cx.is_draining {
-                true => position.next,
-                false => cx.rng.between(position.committed + 1, position.next),
+            let next = if cx.is_draining {
+                position.next
+            } else {
+                cx.rng.between(position.committed + 1, position.next)
             };
             position.committed = next;
             let id = cx.new_id();

@@ -182,9 +182,10 @@ impl Plan {
     /// no other draw changes.
     pub fn overlap(&self) -> Overlap {
         let id = self.log.log.fresh_store_id;
-        match self.cluster.is_none() && id[2].is_multiple_of(4) {
-            true => Overlap::Always { spacing_us: u64::from(id[3] % 4) * 50 },
-            false => Overlap::Never,
+        if self.cluster.is_none() && id[2].is_multiple_of(4) {
+            Overlap::Always { spacing_us: u64::from(id[3] % 4) * 50 }
+        } else {
+            Overlap::Never
         }
     }
 
@@ -252,10 +253,7 @@ impl Plan {
     }
 
     fn draw_single(rng: &mut Rng) -> Self {
-        let size = match rng.percent(LARGE_PERCENT) {
-            true => Size::Large,
-            false => Size::Small,
-        };
+        let size = if rng.percent(LARGE_PERCENT) { Size::Large } else { Size::Small };
         let (topics, subs_each) = match size {
             Size::Small => (*rng.pick(&[1, 1, 1, 2]), 1),
             Size::Large => (rng.between(1, 2), 2),

@@ -247,10 +247,7 @@ impl Producer {
     }
 
     fn create_message(&mut self, cx: &mut ClientContext<'_>) {
-        let skip = match cx.rng.percent(self.plan.skip_percent) {
-            true => cx.rng.between(1, 5),
-            false => 0,
-        };
+        let skip = if cx.rng.percent(self.plan.skip_percent) { cx.rng.between(1, 5) } else { 0 };
         let sequence = self.last_created + 1 + skip;
         let length = cx.rng.below(self.plan.body_bytes + 1) as usize;
         let mut payload = format!("{} {} ", self.number, self.created).into_bytes();

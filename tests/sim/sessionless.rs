@@ -178,9 +178,10 @@ impl Taker {
     }
 
     fn start_take(&mut self, cx: &mut ClientContext<'_>) {
-        let (wait_ms, lease_ms) = match cx.is_draining {
-            true => (DRAIN_WAIT_MS, DRAIN_LEASE_MS),
-            false => (*cx.rng.pick(&WAITS_MS), *cx.rng.pick(&LEASES_MS)),
+        let (wait_ms, lease_ms) = if cx.is_draining {
+            (DRAIN_WAIT_MS, DRAIN_LEASE_MS)
+        } else {
+            (*cx.rng.pick(&WAITS_MS), *cx.rng.pick(&LEASES_MS))
         };
         let is_long = cx.plan.has_long_leases && LEASES_MS.last() == Some(&lease_ms);
         let lease_ms = if is_long { LONG_LEASE_MS } else { lease_ms };
@@ -271,9 +272,10 @@ impl Taker {
                 _ => {}
             }
             let receipt = Receipt { offset: held.offset, delivery: held.delivery, how };
-            match how == ReceiptUse::Ack && cx.roll_fault(700) {
-                true => self.ack_and_publish_with(held.subscription, receipt, cx),
-                false => items.push(receipt),
+            if how == ReceiptUse::Ack && cx.roll_fault(700) {
+                self.ack_and_publish_with(held.subscription, receipt, cx)
+            } else {
+                items.push(receipt)
             }
         }
         if !items.is_empty() {

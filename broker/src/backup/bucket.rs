@@ -156,9 +156,10 @@ fn check_uploads(variables: &BTreeMap<String, String>) -> Result<(), String> {
         }
     }
     let key = get(CUSTOMER_KEY).and_then(|key| STANDARD.decode(key).ok());
-    match kind == Some("sse-c") && key.is_none_or(|key| key.len() != 32) {
-        true => Err(format!("{CUSTOMER_KEY} must be 32 bytes in base64")),
-        false => Ok(()),
+    if kind == Some("sse-c") && key.is_none_or(|key| key.len() != 32) {
+        Err(format!("{CUSTOMER_KEY} must be 32 bytes in base64"))
+    } else {
+        Ok(())
     }
 }
 

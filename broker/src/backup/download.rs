@@ -169,9 +169,10 @@ impl Repository {
             total.set(total.get() + segments.iter().map(|(_, part)| part.bytes()).sum::<u64>());
             (rebuild, _) =
                 self.extend(rebuild, segments, Timestamp(u64::MAX), storage, &advance).await?;
-            match rebuild.index().0 >= backup.index {
-                true => reach.time = backup.time,
-                false => reach.has_gap = true,
+            if rebuild.index().0 >= backup.index {
+                reach.time = backup.time
+            } else {
+                reach.has_gap = true
             }
         }
         rebuild.finish()?;
@@ -242,9 +243,10 @@ impl Repository {
         let mut high = numbers.len();
         while low < high {
             let middle = low.midpoint(high);
-            match self.backup(numbers[middle]).await?.time <= time {
-                true => low = middle + 1,
-                false => high = middle,
+            if self.backup(numbers[middle]).await?.time <= time {
+                low = middle + 1
+            } else {
+                high = middle
             }
         }
         Ok(low)

@@ -339,18 +339,12 @@ impl Marker<'_> {
             Err(error) if !error.is_retriable() => self.repository.write_empty(&self.name).await?,
             written => written?,
         }
-        match elapsed(previous) > MARKER_AGE_MAX {
-            true => Err(BackupError::PruneStalled),
-            false => Ok(()),
-        }
+        if elapsed(previous) > MARKER_AGE_MAX { Err(BackupError::PruneStalled) } else { Ok(()) }
     }
 
     /// Rewrites the marker if that is due.
     async fn renew(&mut self) -> Result<(), BackupError> {
-        match elapsed(self.written) > MARKER_RENEWAL {
-            true => self.write().await,
-            false => Ok(()),
-        }
+        if elapsed(self.written) > MARKER_RENEWAL { self.write().await } else { Ok(()) }
     }
 
     async fn delete(&mut self, names: &[String]) -> Result<(), BackupError> {

@@ -146,10 +146,7 @@ impl Backup {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        match self.allows_compression() {
-            true => encode_as(COMPRESSED_FORMAT, self),
-            false => encode(self),
-        }
+        if self.allows_compression() { encode_as(COMPRESSED_FORMAT, self) } else { encode(self) }
     }
 
     pub(crate) fn key_file(&self, name: &str) -> Option<&[u8]> {

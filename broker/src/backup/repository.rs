@@ -78,9 +78,10 @@ impl Repository {
     pub(crate) async fn backup(&self, number: u64) -> Result<Backup, BackupError> {
         let name = backup_name(number);
         let backup: Backup = self.read(&name).await?;
-        match backup.number == number {
-            true => Ok(backup),
-            false => Err(BackupError::Corrupt { object: self.url(&name) }),
+        if backup.number == number {
+            Ok(backup)
+        } else {
+            Err(BackupError::Corrupt { object: self.url(&name) })
         }
     }
 
@@ -101,9 +102,10 @@ impl Repository {
     /// Returns the numbers of all backups, and fails if there is none.
     pub(super) async fn some_numbers(&self) -> Result<Vec<u64>, BackupError> {
         let numbers = self.numbers().await?;
-        match numbers.is_empty() {
-            true => Err(BackupError::Empty { location: self.location.clone() }),
-            false => Ok(numbers),
+        if numbers.is_empty() {
+            Err(BackupError::Empty { location: self.location.clone() })
+        } else {
+            Ok(numbers)
         }
     }
 

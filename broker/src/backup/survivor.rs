@@ -70,9 +70,10 @@ fn read_end(storage: &Store, backup: Option<&Backup>) -> Result<Option<Survivor>
         // The log of a deposed leader may end in entries that were never committed, and that the others have replaced.
         let differs = backup.fingerprint.zip(fingerprint).is_some_and(|(its, own)| its != own);
         let has_diverged = backup.index > replica.committed.0 && differs;
-        match backup.index > last_index || has_diverged {
-            true => RecoverySource::Backup,
-            false => RecoverySource::Survivor,
+        if backup.index > last_index || has_diverged {
+            RecoverySource::Backup
+        } else {
+            RecoverySource::Survivor
         }
     });
     Ok(Some(Survivor { last_write, better_source }))

@@ -108,9 +108,10 @@ impl HttpService for Transport {
         let body = body.collect().await?.to_bytes();
         self.send(&head, &body).await.map_err(|failure| {
             // The library repeats the first kind whatever the method is, and never the second.
-            let kind = match failure.is_transient() {
-                true => HttpErrorKind::Request,
-                false => HttpErrorKind::Unknown,
+            let kind = if failure.is_transient() {
+                HttpErrorKind::Request
+            } else {
+                HttpErrorKind::Unknown
             };
             HttpError::new(kind, failure)
         })

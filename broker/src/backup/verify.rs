@@ -237,8 +237,5 @@ impl Verified {
 }
 
 fn name_backups(first: u64, last: u64) -> String {
-    match first == last {
-        true => format!("backup {first}"),
-        false => format!("backups {first} to {last}"),
-    }
+    if first == last { format!("backup {first}") } else { format!("backups {first} to {last}") }
 }

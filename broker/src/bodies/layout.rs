@@ -202,10 +202,7 @@ impl Layout {
             }
         }
         // Shrinking in place would leave many small holes in the heap.
-        self.marks = match kept < marks.len() {
-            true => marks[..kept].into(),
-            false => marks.into(),
-        };
+        self.marks = if kept < marks.len() { marks[..kept].into() } else { marks.into() };
     }
 
     /// Returns the number of the block that holds the `nth` message.

@@ -432,10 +432,7 @@ fn read_rows<S: Storage>(
                 verified(&run, position.advanced(at));
                 let part = run.part(next, left, run_bytes_max);
                 // A record that is mostly repeats of idempotency keys would stay in memory for the sake of a few messages.
-                match run.messages.len() < run.pinned / 2 {
-                    true => scattered::detached(part),
-                    false => part,
-                }
+                if run.messages.len() < run.pinned / 2 { scattered::detached(part) } else { part }
             }
             Err(_) if !runs.is_empty() => break,
             Err(error) => return Err(error),

@@ -186,10 +186,7 @@ impl<S: Storage> ReadAhead<S> {
     }
 
     fn may_read_ahead(&self) -> bool {
-        let needed = match self.holds_memory() {
-            true => SLOW_STOPS_BELOW,
-            false => SLOW_STARTS_FROM,
-        };
+        let needed = if self.holds_memory() { SLOW_STOPS_BELOW } else { SLOW_STARTS_FROM };
         self.memory.spare_bytes(&self.share) >= needed || self.speed.is_fast(Instant::now())
     }
 

@@ -113,10 +113,8 @@ impl<'a> Mount<'a> {
     fn own_cgroup(&self, memberships: &str) -> Option<PathBuf> {
         let path = memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            let is_this_hierarchy = match self.is_v2 {
-                true => controllers.is_empty(),
-                false => lists_memory(controllers),
-            };
+            let is_this_hierarchy =
+                if self.is_v2 { controllers.is_empty() } else { lists_memory(controllers) };
             is_this_hierarchy.then_some(path)
         })?;
         // `mountinfo` escapes spaces and backslashes, and systemd's unit names often contain the latter.

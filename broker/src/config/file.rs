@@ -110,9 +110,10 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
             let source = text.lines().nth(line - 1).unwrap_or_default().trim();
             let source: String = source.chars().take(QUOTED_CHARS_MAX).collect();
             let source = source.replace(char::is_control, " ");
-            let hint = match source.contains('\u{a0}') {
-                true => "; the line contains a no-break space: replace it with a plain space",
-                false => "",
+            let hint = if source.contains('\u{a0}') {
+                "; the line contains a no-break space: replace it with a plain space"
+            } else {
+                ""
             };
             format!("line {line}, `{source}`: {message}{hint}")
         }

@@ -165,10 +165,7 @@ fn read_roots(path: &Path) -> Result<Roots, String> {
     let bytes = read_file(path).map_err(|error| error.to_string())?;
     let certificates = pem::certificates(&bytes).map_err(|error| error.to_string())?;
     let roots = Roots::new(Some(certificates));
-    match roots.is_empty() {
-        true => Err("it has no valid certificate".to_owned()),
-        false => Ok(roots),
-    }
+    if roots.is_empty() { Err("it has no valid certificate".to_owned()) } else { Ok(roots) }
 }
 
 fn read_headers(path: &Path) -> Result<HeaderMap, String> {

@@ -131,10 +131,7 @@ impl Visitor<'_> for AddressOrOff {
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<Self::Value, E> {
-        match value {
-            false => Ok(None),
-            true => Err(E::invalid_value(Unexpected::Bool(value), &self)),
-        }
+        if value { Err(E::invalid_value(Unexpected::Bool(value), &self)) } else { Ok(None) }
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {

@@ -234,9 +234,10 @@ impl Directory {
             self.leave_history(&progress.cut)?;
             progress = self.advance(Step::ChangeStoreId, progress.cut)?;
         }
-        match progress.cut.is_member {
-            true => replace(&recovery_marker(data), &[], Readers::Everyone)?,
-            false => millpond_wal::set_store_id(&self.storage, Options::default().fresh_store_id)?,
+        if progress.cut.is_member {
+            replace(&recovery_marker(data), &[], Readers::Everyone)?
+        } else {
+            millpond_wal::set_store_id(&self.storage, Options::default().fresh_store_id)?
         }
         // A restore that has crashed on the record lacks only the steps above.
         remove_if_exists(&restore_marker(data))?;
@@ -256,9 +257,8 @@ impl Directory {
             self.config.memory.table_bytes(),
         );
         let (mut shard, _) = opened.map_err(io::Error::other)?;
-        let left = shard.skip_tail(&cut.tail).and_then(|()| match cut.is_member {
-            true => shard.mark_recovered(LEVEL_MAX),
-            false => shard.mark_restored(),
+        let left = shard.skip_tail(&cut.tail).and_then(|()| {
+            if cut.is_member { shard.mark_recovered(LEVEL_MAX) } else { shard.mark_restored() }
         });
         let closed = left.and_then(|()| shard.shut_down(&mut Outbox::default()));
         closed.map(drop).map_err(io::Error::other)

@@ -52,9 +52,10 @@ impl<'a> SavedMessages<'a> {
             self.seen = (position, 0);
         }
         while let Ok((view, rest)) = MessageView::split(messages) {
-            let unfinished = match follow_ups.contains(&self.seen.1) {
-                true => FOLLOW_UPS_DIRECTORY,
-                false => MESSAGES_DIRECTORY,
+            let unfinished = if follow_ups.contains(&self.seen.1) {
+                FOLLOW_UPS_DIRECTORY
+            } else {
+                MESSAGES_DIRECTORY
             };
             if let Some((file, object)) = self.line(topic, &view, unfinished) {
                 append(&self.directory.join(file), &object)?;
@@ -77,18 +78,16 @@ impl<'a> SavedMessages<'a> {
         let (position, index) = self.seen;
         let file = |directory, topic| Path::new(directory).join(format!("{topic}.jsonl"));
         let Some(undo) = self.undo else {
-            return Some(match position == self.first {
-                true => (BAD_MESSAGES_FILE.into(), object),
-                false => (file(unfinished, topic), object),
+            return Some(if position == self.first {
+                (BAD_MESSAGES_FILE.into(), object)
+            } else {
+                (file(unfinished, topic), object)
             });
         };
         // A schedule fires its slots again when they really come.
         let sent = undo.sent(position, index).filter(|_| !is_slot(view))?;
         add_options(&mut object, view, sent.age_ms);
-        let directory = match sent.is_unfinished {
-            true => unfinished,
-            false => FINISHED_DIRECTORY,
-        };
+        let directory = if sent.is_unfinished { unfinished } else { FINISHED_DIRECTORY };
         Some((file(directory, sent.topic.unwrap_or(topic)), object))
     }
 }

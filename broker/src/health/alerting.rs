@@ -134,10 +134,7 @@ impl Health {
         let everything = TokenLimits::default();
         let of_topics = timeout(SCRAPE_TIMEOUT, self.topic_problems(&everything)).await;
         let mut problems = of_topics.ok()?.ok()?;
-        let wanted = match inherited.is_empty() {
-            true => Tasks::WithProblems,
-            false => Tasks::All,
-        };
+        let wanted = if inherited.is_empty() { Tasks::WithProblems } else { Tasks::All };
         let mut scan = self.scan(wanted, SCRAPE_TIMEOUT);
         let mut still_open = Vec::new();
         while let Some(page) = scan.next_page().await.ok()? {

@@ -104,10 +104,7 @@ impl Health {
             asked.map_err(|stopped| vec![stopped.to_string()])?;
         }
         let reasons = self.texts_where(is_critical);
-        match reasons.is_empty() {
-            true => Ok(()),
-            false => Err(reasons),
-        }
+        if reasons.is_empty() { Ok(()) } else { Err(reasons) }
     }
 
     /// Returns why a broker that is ready, because it still delivers, refuses publishes or soon may.

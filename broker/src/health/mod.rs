@@ -267,12 +267,11 @@ impl Health {
         let survey = tokio::time::timeout_at(deadline, survey).await;
         let (rows, tasks) = survey.ok().and_then(Result::ok).unwrap_or_default();
         // The subscriptions that have no series of their own still report their problems.
-        let of_rest = match is_truncated {
-            true => {
-                let rest = self.problem_samples_after(&last_whole);
-                tokio::time::timeout_at(deadline, rest).await.ok().flatten()
-            }
-            false => None,
+        let of_rest = if is_truncated {
+            let rest = self.problem_samples_after(&last_whole);
+            tokio::time::timeout_at(deadline, rest).await.ok().flatten()
+        } else {
+            None
         };
         let listed = rows.iter().filter(|row| of_rest.is_none() || row.view.topic <= last_whole);
         samples.extend(listed.flat_map(problem_samples));

@@ -67,12 +67,13 @@ fn judge(tokens: impl Iterator<Item = Facts>, now: Timestamp) -> Expiries {
 /// Names no token, because every token may see findings.
 fn finding(first: Timestamp, others: usize, now: Timestamp) -> Finding {
     let minutes = |ms: u64| format_ms(ms.div_ceil(MINUTE_MS).max(1) * MINUTE_MS);
-    let mut problem = match first > now {
-        true => format!("a token expires in {}", minutes(first.ms_since(now))),
-        false => format!(
+    let mut problem = if first > now {
+        format!("a token expires in {}", minutes(first.ms_since(now)))
+    } else {
+        format!(
             "a token expired {} ago, and clients still present it",
             minutes(now.ms_since(first))
-        ),
+        )
     };
     if others > 0 {
         problem = format!("{problem} (the first of {})", others + 1);

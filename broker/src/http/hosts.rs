@@ -29,9 +29,10 @@ impl Hosts {
 
     /// Returns the hosts for a broker's listener. A broker without tokens checks them on every address.
     pub(crate) fn of_broker(config: &Config, address: SocketAddr) -> Self {
-        let mut hosts = match config.tokens_required() {
-            true => Self::of_listener(address),
-            false => Self { names: Some(machine_names()) },
+        let mut hosts = if config.tokens_required() {
+            Self::of_listener(address)
+        } else {
+            Self { names: Some(machine_names()) }
         };
         if let Some(names) = &mut hosts.names {
             names.extend(config.api.allowed_hosts.iter().chain(&config.tls.names).cloned());

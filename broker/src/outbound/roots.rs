@@ -54,9 +54,12 @@ impl ServerCertVerifier for Roots {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verified = self.trusted.verify(certificate, intermediates, &self.algorithms, now);
-        let parsed = verified.map_err(|error| match chain::is_marked_as_ca(&error) {
-            true => CertificateError::UnknownIssuer.into(),
-            false => error,
+        let parsed = verified.map_err(|error| {
+            if chain::is_marked_as_ca(&error) {
+                CertificateError::UnknownIssuer.into()
+            } else {
+                error
+            }
         })?;
         verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
     }

@@ -74,9 +74,10 @@ impl ConnectionBudget {
     }
 
     fn idle_time(&self) -> Duration {
-        match self.is_exhausted() || *self.further.lock() >= self.limits.shared {
-            true => IDLE_TIME_SCARCE,
-            false => IDLE_TIME,
+        if self.is_exhausted() || *self.further.lock() >= self.limits.shared {
+            IDLE_TIME_SCARCE
+        } else {
+            IDLE_TIME
         }
     }
 }

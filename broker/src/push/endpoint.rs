@@ -246,10 +246,7 @@ fn location(response: &Response) -> Vec<u8> {
 
 /// Reads a response's body, so that its connection can be reused. Appends its start, unless the status is a success.
 async fn read_body(response: &mut Response, start: &mut Vec<u8>) {
-    let kept = match response.status().is_success() {
-        true => 0,
-        false => reason::EXAMINED_BYTES,
-    };
+    let kept = if response.status().is_success() { 0 } else { reason::EXAMINED_BYTES };
     start.truncate(kept);
     let mut total = 0;
     while total <= RESPONSE_BYTES_MAX

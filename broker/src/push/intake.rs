@@ -212,9 +212,10 @@ async fn lease(
 ) -> Result<Grant, WireError> {
     let context = source.context();
     // A manual clock jumps, and must end neither the wait nor the lease of a request that runs in real time.
-    let (wait_ms, lease_ms) = match context.has_manual_clock {
-        true => (DELAY_MS_MAX, TIMED_LEASE_MS_MAX),
-        false => (WAIT_MS, LEASE_MS),
+    let (wait_ms, lease_ms) = if context.has_manual_clock {
+        (DELAY_MS_MAX, TIMED_LEASE_MS_MAX)
+    } else {
+        (WAIT_MS, LEASE_MS)
     };
     let options = TakeOptions {
         count,

@@ -84,10 +84,7 @@ pub(super) fn classify_reply(
         }
     };
     let code = u32::from(status);
-    let reason = match reason.is_empty() {
-        true => format!("HTTP {status}"),
-        false => reason,
-    };
+    let reason = if reason.is_empty() { format!("HTTP {status}") } else { reason };
     if reject_codes.contains(&code) {
         let kind = RejectKind::Rejected;
         return Verdict::new(

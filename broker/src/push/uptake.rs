@@ -76,10 +76,7 @@ impl Uptake {
     }
 
     pub fn speed(&self, now: Instant) -> Speed {
-        match now < self.prompt_until {
-            true => Speed::Prompt,
-            false => Speed::Unknown,
-        }
+        if now < self.prompt_until { Speed::Prompt } else { Speed::Unknown }
     }
 
     fn recent_successes(&self, now: Instant) -> usize {

@@ -47,10 +47,7 @@ pub async fn accept(context: Arc<Context>, endpoint: quinn::Endpoint, handler: J
     while let Some(incoming) = endpoint.accept().await {
         let is_full = endpoint.open_connections() >= context.config.quic.max_connections;
         if is_full || *context.draining.borrow() {
-            let reason = match is_full {
-                true => ErrorCode::LimitReached,
-                false => ErrorCode::Draining,
-            };
+            let reason = if is_full { ErrorCode::LimitReached } else { ErrorCode::Draining };
             context.metrics.refused(reason);
             incoming.refuse();
             continue;

@@ -232,9 +232,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             ReplicaRequest::Space(catch_up_bytes, reply) => {
                 let log = self.shard.log();
                 // The entries that are kept for lagging members cannot be compacted, so they enlarge a copy.
-                let too_old = match self.shard.is_copy_refused() {
-                    true => log.purgeable(),
-                    false => log.index_before_last_bytes(catch_up_bytes),
+                let too_old = if self.shard.is_copy_refused() {
+                    log.purgeable()
+                } else {
+                    log.index_before_last_bytes(catch_up_bytes)
                 };
                 let _ = reply.send(SpaceReport {
                     purgeable: log.purgeable(),
@@ -285,10 +286,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     /// Parks until there is something to do. Returns false if every sender has been dropped.
     fn wait_as_replica(&mut self) -> bool {
         let is_waiting = self.shard.is_waiting();
-        let mut wait = match is_waiting {
-            true => WAIT_MAX,
-            false => Duration::from_micros(self.wait_us()),
-        };
+        let mut wait = if is_waiting { WAIT_MAX } else { Duration::from_micros(self.wait_us()) };
         if !self.replica.writes.is_empty() || self.replica.install.is_some() {
             // Maintenance may be paused or blocked, so its own deadlines must not make this thread spin.
             wait = WAIT_MAX;

@@ -177,9 +177,10 @@ impl TokenMirror {
             }
             if let Some(at) = expires_at {
                 let period = self.period.get_or_insert(Timestamp(0)..Timestamp(u64::MAX));
-                match is_expired {
-                    true => period.start = period.start.max(at),
-                    false => period.end = period.end.min(at),
+                if is_expired {
+                    period.start = period.start.max(at)
+                } else {
+                    period.end = period.end.min(at)
                 }
             }
             new.insert(token.hash, live);

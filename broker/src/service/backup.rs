@@ -169,10 +169,7 @@ async fn try_capture(
     // The level never falls, so the capture has at least this one.
     let level = context.shard.inspect(|shard| shard.engine().level()).await;
     let level = level.map_err(|_| stopped())?;
-    let suffix = match level >= Level::Tasks.number() {
-        true => ALLOWS_COMPRESSION,
-        false => &[],
-    };
+    let suffix = if level >= Level::Tasks.number() { ALLOWS_COMPRESSION } else { &[] };
     let (reply, response) = oneshot::channel();
     let sent = context.shard.control(ControlMessage::Capture(reply)).await;
     sent.map_err(|_| stopped())?;

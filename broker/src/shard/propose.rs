@@ -184,9 +184,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         }
         for range in held.ranges {
-            match refused.is_empty() {
-                true => self.deliver(session, leased_run(held.topic, range), out),
-                false => self.deliver_except(session, leased_run(held.topic, range), &refused, out),
+            if refused.is_empty() {
+                self.deliver(session, leased_run(held.topic, range), out)
+            } else {
+                self.deliver_except(session, leased_run(held.topic, range), &refused, out)
             }
         }
     }

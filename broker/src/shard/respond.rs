@@ -279,10 +279,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns the notice of a circuit breaker's state. An empty reason ends the pause.
     pub(super) fn breaker_notice(&self, subscription: SubscriptionId) -> Output {
-        let reason = match self.queue.is_breaker_open(subscription) {
-            true => "the subscription's circuit breaker is open, so only probes are delivered"
-                .to_owned(),
-            false => String::new(),
+        let reason = if self.queue.is_breaker_open(subscription) {
+            "the subscription's circuit breaker is open, so only probes are delivered".to_owned()
+        } else {
+            String::new()
         };
         Output::Notice(ConsumerNotice::Paused { reason })
     }

@@ -28,9 +28,10 @@ impl fmt::Display for CopyState {
                     "has no space for a copy of the log, which needs {} MiB more, ",
                     needed_bytes.div_ceil(MIB)
                 )?;
-                match free_bytes < needed_bytes {
-                    true => write!(f, "with {} MiB free", free_bytes / MIB)?,
-                    false => f.write_str("more than its quota allows")?,
+                if free_bytes < needed_bytes {
+                    write!(f, "with {} MiB free", free_bytes / MIB)?
+                } else {
+                    f.write_str("more than its quota allows")?
                 }
                 f.write_str("; free or add space, or replace the member with an empty one")
             }

@@ -125,13 +125,14 @@ pub async fn warn_of_skipping(client: &Client, job: &BulkEdit, format: Format) {
     if (is_limited || may_skip)
         && let Ok(count @ MatchCount { skipped: 1.., .. }) = count(client, job, format).await
     {
-        let text = match may_skip {
-            true => format!(
+        let text = if may_skip {
+            format!(
                 "this will {}{}",
                 describe(job.edit.action, count.matched).0,
                 skipped(job.edit.action, count.skipped)
-            ),
-            false => no_room(&job.topic, &count),
+            )
+        } else {
+            no_room(&job.topic, &count)
         };
         output::warn(format, text);
     }
@@ -297,10 +298,7 @@ fn fail_if_skipped(action: EditAction, count: u64) -> Result<(), Failure> {
 }
 
 const fn noun(action: EditAction) -> &'static str {
-    match action.is_for_dead_letters() {
-        true => "dead letter",
-        false => "message",
-    }
+    if action.is_for_dead_letters() { "dead letter" } else { "message" }
 }
 
 fn skipped(action: EditAction, count: u64) -> String {

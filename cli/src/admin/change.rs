@@ -180,9 +180,10 @@ fn sentence(request: &Request, impact: &Impact, tense: Tense) -> String {
     let effects = all_effects(request, impact, tense);
     if let Some((from, to)) = impact.from.zip(impact.to) {
         // The position is the first unfinished offset, so a seek to it can still replay later messages.
-        object += &match from == to {
-            true => format!(" to offset {to}"),
-            false => format!(" from offset {from} to {to}"),
+        object += &if from == to {
+            format!(" to offset {to}")
+        } else {
+            format!(" from offset {from} to {to}")
         };
     }
     match (tense, request) {
@@ -201,9 +202,10 @@ fn sentence(request: &Request, impact: &Impact, tense: Tense) -> String {
 /// Describes the affected messages in one phrase.
 fn all_effects(request: &Request, impact: &Impact, tense: Tense) -> String {
     let effects = effects(request, impact, tense).join("; ");
-    match impact.depends_on_filter {
-        true => effects + " (a filter will skip the messages that do not match it)",
-        false => effects,
+    if impact.depends_on_filter {
+        effects + " (a filter will skip the messages that do not match it)"
+    } else {
+        effects
     }
 }
 

@@ -9,9 +9,10 @@ use crate::output::{self, Format};
 /// Refuses to replace a payload with an empty one, which is what a failed command in a pipe leads to. The broker keeps
 /// no copy of the old one.
 pub fn refuse_emptied_payload(owner: &str, old: &[u8], new: &[u8]) -> Result<(), InputError> {
-    match new.is_empty() && !old.is_empty() {
-        true => Err(InputError::EmptiedPayload(owner.to_owned())),
-        false => Ok(()),
+    if new.is_empty() && !old.is_empty() {
+        Err(InputError::EmptiedPayload(owner.to_owned()))
+    } else {
+        Ok(())
     }
 }
 

@@ -70,9 +70,10 @@ pub fn finished_in_backlog(
     // Otherwise the topic's offsets only span gaps, where it has removed the finished messages.
     let stores_finished =
         topic.config.retention_ms > 0 || (topic.subscriptions > 0 && topic.dead_letters.is_none());
-    match stores_finished && start == StartAt::Earliest && config.mode == SubscriptionMode::Queue {
-        true => (topic.next.0 - topic.first.0).saturating_sub(unhandled),
-        false => 0,
+    if stores_finished && start == StartAt::Earliest && config.mode == SubscriptionMode::Queue {
+        (topic.next.0 - topic.first.0).saturating_sub(unhandled)
+    } else {
+        0
     }
 }
 

@@ -111,10 +111,7 @@ pub fn parse_time(text: &str) -> Result<Timestamp, timestamp::TimeError> {
 
 /// Converts the switch `--accept-loss` of a restore.
 pub fn lost_messages(is_accepted: bool) -> LostMessages {
-    match is_accepted {
-        true => LostMessages::Accept,
-        false => LostMessages::Refuse,
-    }
+    if is_accepted { LostMessages::Accept } else { LostMessages::Refuse }
 }
 
 /// Returns the time from now until `at` on this machine's clock, rounded up. It is negative for a time in the past.

@@ -113,9 +113,10 @@ fn rewrite(root: &Command, words: &[OsString], after: AfterSwitch) -> Vec<OsStri
             for argument in arguments {
                 let is_like_option = matches!(argument.as_encoded_bytes(), [b'-', _, ..]);
                 names.extend((names.len() < 2).then(|| argument.clone()));
-                match !has_options || is_like_option || !escaped.is_empty() {
-                    true => escaped.push(argument),
-                    false => line.push(argument),
+                if !has_options || is_like_option || !escaped.is_empty() {
+                    escaped.push(argument)
+                } else {
+                    line.push(argument)
                 }
             }
         }

@@ -138,8 +138,9 @@ fn conditions(job: &BulkActionStatus, chars_max: usize) -> String {
     }
     let given = selection.as_object().into_iter().flatten();
     let given: Vec<_> = given.map(|(name, value): (_, &Value)| format!("{name} {value}")).collect();
-    match given.is_empty() {
-        true => "all".to_owned(),
-        false => text::short(given.join(", ").as_bytes(), chars_max),
+    if given.is_empty() {
+        "all".to_owned()
+    } else {
+        text::short(given.join(", ").as_bytes(), chars_max)
     }
 }

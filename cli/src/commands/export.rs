@@ -28,9 +28,10 @@ pub async fn run(args: &ExportArgs, client: &Client, format: Format) -> Result<(
         client.topic(name).await?;
     }
     let mut live = live::read(client, format).await?;
-    match args.topics.is_empty() {
-        true => write::remove_implied(&mut live),
-        false => live.retain(|name, _| args.topics.contains(name)),
+    if args.topics.is_empty() {
+        write::remove_implied(&mut live)
+    } else {
+        live.retain(|name, _| args.topics.contains(name))
     }
     let mut left_out = 0;
     for (name, topic) in live.iter_mut().filter(|_| !args.run_time_schedules) {

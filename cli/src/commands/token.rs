@@ -152,13 +152,14 @@ async fn revoke(
         1 => "client",
         _ => "administrator",
     };
-    let lockout = match is_last && client.cluster_status().await.is_ok() {
-        true => format!(
+    let lockout = if is_last && client.cluster_status().await.is_ok() {
+        format!(
             "a cluster that requires tokens accepts no {refused} until its members are restarted on loopback"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "a broker that requires tokens accepts no {refused} until it is restarted with `--first-token NAME`"
-        ),
+        )
     };
     if confirm.is_dry_run() {
         let request = Request::TokenRevoke { name: name.to_owned() };

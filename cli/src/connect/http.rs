@@ -49,11 +49,12 @@ pub fn parse_urls(list: &str) -> Result<Vec<Url>, Failure> {
             return Err(invalid("every address in the list must start with https:// or http://"));
         }
         let url = Url::parse(one).map_err(|error| invalid(&error.to_string()))?;
-        match url.username().is_empty() && url.password().is_none() && url.query().is_none() {
-            true => Ok(url),
-            false => Err(invalid(
+        if url.username().is_empty() && url.password().is_none() && url.query().is_none() {
+            Ok(url)
+        } else {
+            Err(invalid(
                 "it must not have a user name, a password or a query; give a token with --token, or the whole URL in MILLPOND_URL",
-            )),
+            ))
         }
     };
     list.split(',').map(parse).collect()
@@ -136,9 +137,10 @@ impl ApiListener {
                 Error::Tls(format!("--tls-server-name is {name:?}, which is not a host name"))
             })?;
         }
-        let tls = match is_plain(url) {
-            true => unused_tls(),
-            false => https_config(builder, named.host_str().unwrap_or_default())?,
+        let tls = if is_plain(url) {
+            unused_tls()
+        } else {
+            https_config(builder, named.host_str().unwrap_or_default())?
         };
         let mut client = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
@@ -263,9 +265,10 @@ impl ApiListener {
         }
         PostError::Unsent(match cause.downcast_ref() {
             Some(rustls::Error::General(explanation)) => {
-                let hint = match explanation.contains("only for") {
-                    true => "; through a tunnel, give one of those names with --tls-server-name",
-                    false => "",
+                let hint = if explanation.contains("only for") {
+                    "; through a tunnel, give one of those names with --tls-server-name"
+                } else {
+                    ""
                 };
                 Error::Tls(text::short(explanation.as_bytes(), ERROR_CHARS_MAX) + hint)
             }

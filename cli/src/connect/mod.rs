@@ -47,12 +47,13 @@ pub async fn connect(global: &GlobalArgs) -> Result<Client, Failure> {
 
 /// Refuses an HTTP URL for a command that needs a lasting connection.
 pub fn require_quic(global: &GlobalArgs, command: &str) -> Result<(), Failure> {
-    match is_http(&global.server) {
-        false => Ok(()),
-        true => Err(Failure::Conflict(format!(
+    if is_http(&global.server) {
+        Err(Failure::Conflict(format!(
             "`millpond {command}` needs QUIC and does not work over HTTP; run it where the broker's UDP port can be \
              reached, with --server millpond://HOST:PORT or MILLPOND_URL=millpond://TOKEN@HOST:PORT"
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 
@@ -167,10 +168,7 @@ fn warn_of_unencrypted_token(global: &GlobalArgs) {
     let urls = http::parse_urls(&global.server).unwrap_or_default();
     let is_exposed = urls.iter().any(|url| http::is_plain(url) && !http::is_loopback(url));
     if is_exposed && global.has_token() {
-        let source = match global.is_server_from_url() {
-            true => "MILLPOND_URL",
-            false => "--server",
-        };
+        let source = if global.is_server_from_url() { "MILLPOND_URL" } else { "--server" };
         let text = format!("the token crosses the network unencrypted; use https:// in {source}");
         output::warn(global.output, text);
     }
@@ -199,9 +197,10 @@ fn trust(global: &GlobalArgs) -> Result<Trust, Failure> {
             return Ok(Trust::Pem(pem));
         }
         if global.is_server_from_url() {
-            return Ok(match path.is_file() {
-                true => Trust::SystemAnd(path),
-                false => Trust::SystemInsteadOf(path),
+            return Ok(if path.is_file() {
+                Trust::SystemAnd(path)
+            } else {
+                Trust::SystemInsteadOf(path)
             });
         }
     }

@@ -31,8 +31,5 @@ pub enum ClusterError {
 
 /// A broker's error about an address names a flag of `serve`, which `cluster dev` and `demo` do not have.
 fn port_hint(cause: &str) -> &'static str {
-    match cause.contains("already in use") {
-        true => " (for `cluster dev`, use --port)",
-        false => "",
-    }
+    if cause.contains("already in use") { " (for `cluster dev`, use --port)" } else { "" }
 }

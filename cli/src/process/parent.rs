@@ -11,8 +11,9 @@ use crate::process::platform;
 pub fn die_with(parent: i32) -> Result<(), Failure> {
     let failed = |error| Failure::System { what: "cannot watch the parent process", error };
     platform::watch_parent(parent).map_err(failed)?;
-    match Pid::as_raw(getppid()) == parent {
-        true => Ok(()),
-        false => Err(failed(io::Error::other("it has ended"))),
+    if Pid::as_raw(getppid()) == parent {
+        Ok(())
+    } else {
+        Err(failed(io::Error::other("it has ended")))
     }
 }

@@ -94,9 +94,10 @@ pub fn describe(time: Timestamp, zone: &TimeZone) -> String {
     };
     let local = instant.to_zoned_datetime(zone.clone());
     let utc = instant.strftime("%F %T UTC");
-    match local.offset().is_zero() {
-        true => utc.to_string(),
-        false => format!("{} ({utc})", local.strftime("%F %T %:Q")),
+    if local.offset().is_zero() {
+        utc.to_string()
+    } else {
+        format!("{} ({utc})", local.strftime("%F %T %:Q"))
     }
 }
 
@@ -114,9 +115,10 @@ fn informal(
     let lower = text.trim().to_ascii_lowercase();
     let (first, others) = lower.split_once(' ').unwrap_or((&lower, ""));
     let date = first.parse::<Date>().ok();
-    let (day, rest) = match date.is_some() || ["today", "yesterday"].contains(&first) {
-        true => (Some(first), others.trim_start().trim_start_matches("at ")),
-        false => (None, &*lower),
+    let (day, rest) = if date.is_some() || ["today", "yesterday"].contains(&first) {
+        (Some(first), others.trim_start().trim_start_matches("at "))
+    } else {
+        (None, &*lower)
     };
     let (clock, zone) = match split_clock(rest) {
         Some(parts) => parts,

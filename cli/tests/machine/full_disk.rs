@@ -145,10 +145,7 @@ fn fill_until_reserve_is_released(disk: &SmallDisk) {
     let reserve = disk.path().join("data/reserve");
     wait::until(TIMEOUT, || {
         disk.fill_while(|| disk.free_bytes() > NEARLY_FULL_BYTES && reserve.exists());
-        match reserve.exists() {
-            true => Err("the broker still holds its reserve".to_owned()),
-            false => Ok(()),
-        }
+        if reserve.exists() { Err("the broker still holds its reserve".to_owned()) } else { Ok(()) }
     });
 }
 

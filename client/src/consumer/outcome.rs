@@ -210,9 +210,10 @@ impl HandlerError {
 
     /// Makes an ordinary failure an outage if `is_outage` is true of the error or of one of its causes.
     pub(crate) fn outage_if(self, is_outage: impl Fn(&(dyn StdError + 'static)) -> bool) -> Self {
-        match matches!(self.decision(), Retry::WithBackoff) && causes(&*self.error).any(is_outage) {
-            true => self.into_outage(),
-            false => self,
+        if matches!(self.decision(), Retry::WithBackoff) && causes(&*self.error).any(is_outage) {
+            self.into_outage()
+        } else {
+            self
         }
     }
 
@@ -246,10 +247,7 @@ impl HandlerError {
     }
 
     fn sent_code(&self) -> u32 {
-        match self.is_marked_outage {
-            true => OUTAGE_CODE,
-            false => self.code,
-        }
+        if self.is_marked_outage { OUTAGE_CODE } else { self.code }
     }
 
     fn chain(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
@@ -330,9 +328,12 @@ impl<T, E: Into<BoxError>> OutageResultExt<T, E> for Result<T, E> {
     }
 
     fn outage_if(self, is_outage: impl FnOnce(&E) -> bool) -> Result<T, HandlerError> {
-        self.map_err(|error| match is_outage(&error) {
-            true => HandlerError::outage(error),
-            false => HandlerError::transient(error),
+        self.map_err(|error| {
+            if is_outage(&error) {
+                HandlerError::outage(error)
+            } else {
+                HandlerError::transient(error)
+            }
         })
     }
 }

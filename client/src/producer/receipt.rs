@@ -56,10 +56,7 @@ impl Future for Receipt {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { slot, has_failed } = self.get_mut();
         let results = &slot.results;
-        let budget = match slot.is_counted {
-            true => Some(ready!(coop::poll_proceed(context))),
-            false => None,
-        };
+        let budget = if slot.is_counted { Some(ready!(coop::poll_proceed(context))) } else { None };
         results.slots.poll(slot.index, context).map(|(nth, outcome)| {
             if let Some(budget) = &budget {
                 budget.made_progress();

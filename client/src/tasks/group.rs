@@ -174,9 +174,10 @@ impl JobTree {
 
     /// Checks the options of a job that is not inside `after`.
     pub fn check_outermost(&self) -> Result<(), String> {
-        match self.part_key.is_some() && !self.join {
-            true => Err("part_key needs a job that is inside after, or that has join".to_owned()),
-            false => Ok(()),
+        if self.part_key.is_some() && !self.join {
+            Err("part_key needs a job that is inside after, or that has join".to_owned())
+        } else {
+            Ok(())
         }
     }
 }

@@ -309,10 +309,7 @@ impl<T: Task> JobHandle<T> {
                 looked.unwrap_or(Err(Error::Timeout { what }))?
             }
         };
-        match found.summary.is_finished {
-            true => Ok(found),
-            false => Err(error_of(found.summary)),
-        }
+        if found.summary.is_finished { Ok(found) } else { Err(error_of(found.summary)) }
     }
 
     async fn look(&self) -> Result<Found, Error> {
@@ -347,9 +344,12 @@ impl<T: Task> JobHandle<T> {
             Origin::Id(id) if id.parse::<MessageId>().is_err() => {
                 Ok(Err(format!("{id:?} is not the ID of a job")))
             }
-            Origin::Id(id) => self.is_foreign(id).await.map(|is_foreign| match is_foreign {
-                true => Err(format!("it is no job of the task {}", T::NAME)),
-                false => Ok(JobName::Id(id.clone())),
+            Origin::Id(id) => self.is_foreign(id).await.map(|is_foreign| {
+                if is_foreign {
+                    Err(format!("it is no job of the task {}", T::NAME))
+                } else {
+                    Ok(JobName::Id(id.clone()))
+                }
             }),
             Origin::Key(key) => key.clone().map(|key| Ok(JobName::Key(key))),
             Origin::Unconfirmed => Ok(Err(

@@ -128,9 +128,10 @@ impl<S: Clone + Send + Sync + 'static> Tasks<S> {
             let running = handler(TaskJob::new(args, received, effects), state.clone());
             Ok(Box::pin(async move {
                 let output = running.await.into_result()?;
-                Ok(match discards_result {
-                    true => Ok(codec::NULL.to_owned()),
-                    false => codec::encode_report(&output, RESULT_BYTES_MAX),
+                Ok(if discards_result {
+                    Ok(codec::NULL.to_owned())
+                } else {
+                    codec::encode_report(&output, RESULT_BYTES_MAX)
                 })
             }))
         };

@@ -86,9 +86,10 @@ impl Refusal {
     }
 
     fn to_error(&self) -> HandlerError {
-        let error = match self.is_permanent {
-            true => HandlerError::permanent(self.reason.as_str()),
-            false => HandlerError::transient(self.reason.as_str()),
+        let error = if self.is_permanent {
+            HandlerError::permanent(self.reason.as_str())
+        } else {
+            HandlerError::transient(self.reason.as_str())
         };
         match &self.step {
             Some(step) => error.in_step(step),

@@ -70,9 +70,10 @@ fn token_in(credentials: &str) -> Result<Option<String>, &'static str> {
     };
     let token = percent_decode_str(encoded).decode_utf8_lossy();
     let token = token.trim();
-    match token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => Ok((!token.is_empty()).then(|| token.to_owned())),
-        false => Err("its token has a space or a character that is not printable ASCII"),
+    if token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        Ok((!token.is_empty()).then(|| token.to_owned()))
+    } else {
+        Err("its token has a space or a character that is not printable ASCII")
     }
 }
 

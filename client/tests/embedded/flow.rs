@@ -44,9 +44,10 @@ async fn consume(client: &Client, service: &Arc<Service>) {
         while let Some(Ok(delivery)) = subscription.next().await {
             service.calls.fetch_add(1, SeqCst);
             // A lease may have been called back meanwhile.
-            let _ = match service.is_down.load(SeqCst) {
-                true => delivery.nack(Nack::new("down")).await,
-                false => delivery.ack().await,
+            let _ = if service.is_down.load(SeqCst) {
+                delivery.nack(Nack::new("down")).await
+            } else {
+                delivery.ack().await
             };
         }
     });

@@ -83,9 +83,10 @@ async fn blocking_work_that_has_timed_out_keeps_its_place_under_a_limit() {
     let tasks = Tasks::new(started).handle(|job: TaskJob<Export>, started| async move {
         let (go_on, wait) = std::sync::mpsc::channel::<()>();
         started.send(go_on).unwrap();
-        match job.args.moves_job {
-            true => tokio::task::spawn_blocking(move || drop((wait.recv(), job))).await,
-            false => job.spawn_blocking(move || _ = wait.recv()).await,
+        if job.args.moves_job {
+            tokio::task::spawn_blocking(move || drop((wait.recv(), job))).await
+        } else {
+            job.spawn_blocking(move || _ = wait.recv()).await
         }
     });
     let _worker = super::work(&client, tasks).await;

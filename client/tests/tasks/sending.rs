@@ -173,9 +173,10 @@ async fn a_handler_runs_without_a_broker() {
         job.progress(&job.attempt());
         job.send_on_ack(&note(&String::from_utf8_lossy(job.key())))?;
         job.send_on_ack(&Add { a: 1, b: 2 })?;
-        match job.is_last_attempt() {
-            true => Err(HandlerError::permanent("too late")),
-            false => Err(HandlerError::outage("down")),
+        if job.is_last_attempt() {
+            Err(HandlerError::permanent("too late"))
+        } else {
+            Err(HandlerError::outage("down"))
         }
     }
     let first = TaskJob::example(note("x"));

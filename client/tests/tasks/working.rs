@@ -275,9 +275,10 @@ async fn a_jobs_events_have_its_task_and_id_and_only_its_death_is_an_error() {
     let (broker, client) = start_manual().await;
     let tasks = Tasks::new(()).handle(|job: TaskJob<Once>, ()| async move {
         tracing::info!("inside");
-        Err::<(), _>(match job.args.is_down {
-            true => HandlerError::outage("down"),
-            false => HandlerError::transient("broken"),
+        Err::<(), _>(if job.args.is_down {
+            HandlerError::outage("down")
+        } else {
+            HandlerError::transient("broken")
         })
     });
     for (is_down, level) in [(false, "ERROR"), (true, "WARN")] {

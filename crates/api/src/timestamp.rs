@@ -115,9 +115,10 @@ fn parse_absolute(text: &str) -> Result<jiff::Timestamp, TimeError> {
     } else if let Ok(zoned) = rfc2822::parse(text) {
         let before_comment = text.split('(').next().unwrap_or(text);
         let zone = before_comment.split_whitespace().next_back().unwrap_or_default();
-        match is_certain(zone, zoned.timestamp()) {
-            true => Ok(zoned.timestamp()),
-            false => Err(ambiguous(zoned.datetime(), unclear_zone(zone))),
+        if is_certain(zone, zoned.timestamp()) {
+            Ok(zoned.timestamp())
+        } else {
+            Err(ambiguous(zoned.datetime(), unclear_zone(zone)))
         }
     } else if let Ok(time) = joined.parse() {
         Ok(time)

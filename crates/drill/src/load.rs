@@ -296,9 +296,10 @@ impl Load {
         from: u64,
         name: &str,
     ) -> Result<TopicSeen, Error> {
-        match topic == KEPT && self.must_replay {
-            true => replay(client, name).await,
-            false => read_topic(client, topic, from).await,
+        if topic == KEPT && self.must_replay {
+            replay(client, name).await
+        } else {
+            read_topic(client, topic, from).await
         }
     }
 

@@ -129,9 +129,10 @@ impl<'a> Round<'a> {
             changed += self.mark(&failed, &errors).await?;
         }
         let expected = outcomes.len();
-        match changed == expected as u64 {
-            true => Ok(()),
-            false => Err(Error::Unchanged { changed, expected }),
+        if changed == expected as u64 {
+            Ok(())
+        } else {
+            Err(Error::Unchanged { changed, expected })
         }
     }
 

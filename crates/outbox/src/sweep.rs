@@ -37,9 +37,10 @@ impl Sweep {
     pub fn skips(&self) -> Skips<'_> {
         let mut skips = Skips::default();
         for (topic, lanes) in &self.served {
-            match lanes.is_empty() {
-                true => skips.topics.push(topic),
-                false => skips.lanes.extend(lanes.iter().map(String::as_str)),
+            if lanes.is_empty() {
+                skips.topics.push(topic)
+            } else {
+                skips.lanes.extend(lanes.iter().map(String::as_str))
             }
         }
         skips

@@ -238,10 +238,7 @@ impl Topic {
             Ok(receipt) => {
                 self.stall = None;
                 self.window = ROUND_ROWS_MAX.min(self.window + 1);
-                Some(match receipt.duplicate {
-                    true => Outcome::Duplicate,
-                    false => Outcome::Stored,
-                })
+                Some(if receipt.duplicate { Outcome::Duplicate } else { Outcome::Stored })
             }
             Err(error) if is_fault_of_row(&error) => {
                 self.stall = None;

@@ -45,9 +45,10 @@ fn thousands_points(text: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 fn point_warning(text: &str, number: &str) -> String {
-    let decimal = match number.ends_with('0') {
-        true => number.trim_end_matches('0').trim_end_matches('.').to_owned(),
-        false => format!("{number}0"),
+    let decimal = if number.ends_with('0') {
+        number.trim_end_matches('0').trim_end_matches('.').to_owned()
+    } else {
+        format!("{number}0")
     };
     let [decimal, whole] = [decimal, number.replace('.', "")]
         .map(|other| normalize_spaces(text).replacen(number, &other, 1));

@@ -85,9 +85,10 @@ pub fn split(text: &str) -> Vec<String> {
             _ => terms.push(word.to_owned()),
         }
     }
-    match terms.len() < 2 || units(text).is_sorted_by(|larger, smaller| larger > smaller) {
-        true => vec![text.to_owned()],
-        false => terms,
+    if terms.len() < 2 || units(text).is_sorted_by(|larger, smaller| larger > smaller) {
+        vec![text.to_owned()]
+    } else {
+        terms
     }
 }
 

@@ -49,9 +49,10 @@ impl<R: Read> Decoder<R> {
             }
             let (encoding, mark_bytes) = Encoding::for_bom(&chunk).unwrap_or((UTF_8, 0));
             chunk.drain(..mark_bytes);
-            self.state = match encoding == UTF_8 {
-                true => State::Unchanged,
-                false => State::Utf16(encoding.new_decoder_without_bom_handling()),
+            self.state = if encoding == UTF_8 {
+                State::Unchanged
+            } else {
+                State::Utf16(encoding.new_decoder_without_bom_handling())
             };
         }
         let mut result = DecoderResult::InputEmpty;

@@ -65,9 +65,10 @@ pub fn parse(text: &str) -> Result<Rate, RateError> {
     }
     let millionths = millionths(number).filter(|_| !period.is_empty());
     let millionths = millionths.ok_or_else(|| RateError::Number(text.clone()))?;
-    let period_ms = match period.starts_with(char::is_alphabetic) {
-        true => duration::parse_ms(&format!("1{period}")),
-        false => duration::parse_ms(period),
+    let period_ms = if period.starts_with(char::is_alphabetic) {
+        duration::parse_ms(&format!("1{period}"))
+    } else {
+        duration::parse_ms(period)
     };
     match (millionths, period_ms.map_err(RateError::Period)?) {
         (0, _) => Err(RateError::Zero),

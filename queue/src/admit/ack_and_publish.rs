@@ -164,12 +164,11 @@ impl Queue {
         let needs_it =
             |sub: &&Subscription| !sub.is_finished(offset) || sub.parked.contains(offset);
         let needing = self.subscriptions_of(topic).filter(needs_it);
-        match needing.map(|sub| sub.id).eq([ack.subscription]) {
-            true => {
-                let size = topic.returned.size(offset).or_else(|| topic.sizes.get(offset));
-                Usage::of(1, size.unwrap_or(0))
-            }
-            false => Usage::default(),
+        if needing.map(|sub| sub.id).eq([ack.subscription]) {
+            let size = topic.returned.size(offset).or_else(|| topic.sizes.get(offset));
+            Usage::of(1, size.unwrap_or(0))
+        } else {
+            Usage::default()
         }
     }
 }

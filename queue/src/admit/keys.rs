@@ -52,10 +52,8 @@ impl Queue {
             let last = producer.map_or(Sequence(0), |producer| producer.last);
             let unseen = (0..).zip(views(publish.messages));
             let unseen = unseen.filter(move |(_, message)| message.sequence() > last);
-            let resends = match publish.has_producer() {
-                true => ResendProof::Sequence,
-                false => ResendProof::SendId,
-            };
+            let resends =
+                if publish.has_producer() { ResendProof::Sequence } else { ResendProof::SendId };
             check = self.find_claims(topic, unseen.clone(), resends, now, |claim, _| {
                 self.holds(topic, claim, now, |_, _| false)
             })?;
@@ -148,11 +146,11 @@ impl Queue {
         let mut ordering_keys = BTreeSet::new();
         let mut coalesce_keys = BTreeSet::new();
         for (index, message) in messages {
-            let position =
-                match topic.admitted.messages > 0 || ordering_keys.contains(message.key()) {
-                    true => Position::Unknown,
-                    false => Position::Next,
-                };
+            let position = if topic.admitted.messages > 0 || ordering_keys.contains(message.key()) {
+                Position::Unknown
+            } else {
+                Position::Next
+            };
             let waiting = self.coalesces_into(topic, &message, position, &coalesce_keys, now)?;
             let claim = message.idempotency_key().and_then(|key| topic.claim_on(key.bytes));
             let claim = claim.filter(|claim| holds(*claim, &message));

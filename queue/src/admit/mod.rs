@@ -121,9 +121,10 @@ impl Queue {
         if fits(self.measured(topic).sum.unfinished + topic.returned.trimmed()) {
             return Ok(());
         }
-        let advice = match topic.subscriptions.is_empty() {
-            true => "it has no subscription, so create one or raise the limit",
-            false => "wait until consumers catch up, or raise the limit",
+        let advice = if topic.subscriptions.is_empty() {
+            "it has no subscription, so create one or raise the limit"
+        } else {
+            "wait until consumers catch up, or raise the limit"
         };
         Err(full(format!("the topic has reached its limit; {advice}")))
     }
@@ -139,9 +140,12 @@ impl Queue {
 
     /// Returns the age up to which some subscription still delivers a message.
     fn longest_max_age(&self, topic: &Topic) -> MaxAge {
-        let ages = self.subscriptions_of(topic).map(|sub| match sub.is_queue() {
-            true => sub.config.max_age_ms.map_or(MaxAge::None, MaxAge::Ms),
-            false => MaxAge::Ignored,
+        let ages = self.subscriptions_of(topic).map(|sub| {
+            if sub.is_queue() {
+                sub.config.max_age_ms.map_or(MaxAge::None, MaxAge::Ms)
+            } else {
+                MaxAge::Ignored
+            }
         });
         ages.max().unwrap_or(MaxAge::None)
     }

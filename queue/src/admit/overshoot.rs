@@ -87,9 +87,10 @@ impl Queue {
             return Err(WireError::new(ErrorCode::LimitReached, text));
         }
         // The admitted requests also make room, which shows only once they are applied.
-        match passes_bound(held + topic.admitted) {
-            true => Err(full("the topic has reached its limit".into())),
-            false => Ok(()),
+        if passes_bound(held + topic.admitted) {
+            Err(full("the topic has reached its limit".into()))
+        } else {
+            Ok(())
         }
     }
 

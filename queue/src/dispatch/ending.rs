@@ -109,10 +109,7 @@ fn next_step(
         let end = suspect.unwrap_or(end);
         ending.from = end;
         left -= end - first;
-        let ranges = match is_suspect {
-            true => &mut step.suspects,
-            false => &mut step.released,
-        };
+        let ranges = if is_suspect { &mut step.suspects } else { &mut step.released };
         ranges.extend((first < end).then(|| range(&LeaseRun { first, end, ..*run })));
         if suspect.is_some() {
             ending.from += 1;

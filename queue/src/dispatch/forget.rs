@@ -59,10 +59,7 @@ impl Queue {
         let mut late = self.last.0 + 1;
         while cut < late {
             let middle = late - (late - cut) / 2;
-            match bytes_before(middle) <= bytes {
-                true => cut = middle,
-                false => late = middle - 1,
-            }
+            if bytes_before(middle) <= bytes { cut = middle } else { late = middle - 1 }
         }
         // The rest comes from the messages that were finished at that very time.
         let mut left = bytes.saturating_sub(bytes_before(cut));

@@ -232,9 +232,10 @@ impl Queue {
             let take = sub.leases.take_of(run);
             let is_worker_lost = take.is_some_and(|take| take.scope == TakeScope::Worker)
                 && term.deadline < term.taken_at.plus_ms(TIMED_LEASE_MS_MAX);
-            let (kind, code) = match is_worker_lost && names_lost_workers {
-                true => (FailureKind::SessionLost, 0),
-                false => (FailureKind::ProcessingTimeout, 0),
+            let (kind, code) = if is_worker_lost && names_lost_workers {
+                (FailureKind::SessionLost, 0)
+            } else {
+                (FailureKind::ProcessingTimeout, 0)
             };
             let consumer = sub.leases.taker_of(run).unwrap_or(TAKER_NAME);
             let story = FailureHistory {
@@ -351,10 +352,7 @@ const TIMEOUT_WAIT_MS: u64 = 100;
 
 /// Returns when to look again at a take that waits until `until`.
 fn next_check(until: Timestamp, now: Timestamp) -> Timestamp {
-    match until > now {
-        true => until,
-        false => now.plus_ms(TIMEOUT_WAIT_MS),
-    }
+    if until > now { until } else { now.plus_ms(TIMEOUT_WAIT_MS) }
 }
 
 /// Returns a message's failure history, ending with the failure of a timed lease at `now`.

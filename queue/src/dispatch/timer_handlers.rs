@@ -115,9 +115,10 @@ impl Queue {
         self.propose_dead_letter_reclaim(id, now, out);
         self.propose_reclaim_behind_unclaimed(id, now, out);
         self.propose_reclaim_spent(id, now, out);
-        match may_add_rows {
-            true => self.propose_limit_trim(id, now, out),
-            false => self.scheduler.timers.arm(Timer::Topic(id), after_snapshot(now)),
+        if may_add_rows {
+            self.propose_limit_trim(id, now, out)
+        } else {
+            self.scheduler.timers.arm(Timer::Topic(id), after_snapshot(now))
         }
     }
 
@@ -158,9 +159,10 @@ impl Queue {
         if end > from {
             // Without subscriptions, a whole range expires at once. Only per-message state has to be removed one by
             // one.
-            let below = match topic.subscriptions.is_empty() {
-                true => topic.offset_after_overrides(from, EXPIRE_OVERRIDES_MAX).unwrap_or(end),
-                false => from + EXPIRE_MAX,
+            let below = if topic.subscriptions.is_empty() {
+                topic.offset_after_overrides(from, EXPIRE_OVERRIDES_MAX).unwrap_or(end)
+            } else {
+                from + EXPIRE_MAX
             };
             let below = end.min(below);
             topic.ttl_proposed = below;

@@ -46,9 +46,10 @@ impl Subscription {
         started_at: Option<Timestamp>,
         level: Level,
     ) -> Option<Timestamp> {
-        match level >= Level::Failures && self.dispatch.waiting_acks.contains_key(&lease) {
-            true => Some(AWAITED_ROOM),
-            false => started_at,
+        if level >= Level::Failures && self.dispatch.waiting_acks.contains_key(&lease) {
+            Some(AWAITED_ROOM)
+        } else {
+            started_at
         }
     }
 

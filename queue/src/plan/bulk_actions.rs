@@ -75,11 +75,12 @@ impl Queue {
     /// Returns the record that cancels a redrive, whichever record started it.
     #[must_use]
     pub fn cancel_redrive_record(&self, bulk_action: u64) -> Record<'static> {
-        match self.bulk_actions.all.contains_key(&bulk_action)
+        if self.bulk_actions.all.contains_key(&bulk_action)
             && self.redrive_view(bulk_action).is_some()
         {
-            true => EditRecord::CancelBulkAction { bulk_action }.into(),
-            false => Record::RedriveCancel { bulk_action },
+            EditRecord::CancelBulkAction { bulk_action }.into()
+        } else {
+            Record::RedriveCancel { bulk_action }
         }
     }
 
@@ -242,11 +243,10 @@ impl Queue {
             offsets.iter().copied().partition(is_passed_over);
         skipped.extend(excluded);
         let items = self.edit_items(collection, change, &offsets, now);
-        let record = match skipped.is_empty() || !self.has_level(Level::Accounting) {
-            true => EditRecord::BulkActionStep { bulk_action, items, next },
-            false => {
-                EditRecord::BulkActionStepSkipping { bulk_action, items, expiring: skipped, next }
-            }
+        let record = if skipped.is_empty() || !self.has_level(Level::Accounting) {
+            EditRecord::BulkActionStep { bulk_action, items, next }
+        } else {
+            EditRecord::BulkActionStepSkipping { bulk_action, items, expiring: skipped, next }
         };
         Ok(record.into())
     }

@@ -93,9 +93,10 @@ impl FinishedCursor<'_> {
 
     /// Returns whether only the body can tell the task of the candidate that it has just returned.
     pub fn is_unread(&self, offset: u64) -> bool {
-        match offset < self.covered_from {
-            true => self.by_task.as_ref().is_some_and(|it| !it.is_certain(offset)),
-            false => self.unread.binary_search(&offset).is_ok(),
+        if offset < self.covered_from {
+            self.by_task.as_ref().is_some_and(|it| !it.is_certain(offset))
+        } else {
+            self.unread.binary_search(&offset).is_ok()
         }
     }
 

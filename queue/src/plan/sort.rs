@@ -272,9 +272,10 @@ impl Queue {
         let offsets = offsets.into_iter().map(Offset);
         let needs_dead_letters = leader.tests_dead_letter_headers()
             || followers.iter().any(Part::tests_dead_letter_headers);
-        let dead_letters = match needs_dead_letters {
-            true => self.dead_letters_among(sub.topic, offsets.clone()),
-            false => BTreeMap::new(),
+        let dead_letters = if needs_dead_letters {
+            self.dead_letters_among(sub.topic, offsets.clone())
+        } else {
+            BTreeMap::new()
         };
         Some(SortStep {
             leader,

@@ -140,9 +140,10 @@ impl Queue {
     ) -> Option<TaskRecord> {
         let workers = &mut self.subscriptions.get_mut(&id)?.dispatch.workers;
         for (name, one) in &mut workers.all {
-            one.state = match name == worker {
-                true => DeclarationState::InForce,
-                false => one.state.max(DeclarationState::Waiting),
+            one.state = if name == worker {
+                DeclarationState::InForce
+            } else {
+                one.state.max(DeclarationState::Waiting)
             };
         }
         workers.compared_at = Timestamp(0);
@@ -228,11 +229,10 @@ impl Queue {
         let paused = control.paused;
         let limits = TaskLimits::from(&overrides);
         // At level 4, every override that has passed the checks fits the older record.
-        let change = match TaskRules::from(limits) != overrides {
-            true => {
-                TaskChange::ControlRules { task, resets, paused, overrides: StoredRules(overrides) }
-            }
-            false => TaskChange::Control { task, resets, paused, limits },
+        let change = if TaskRules::from(limits) != overrides {
+            TaskChange::ControlRules { task, resets, paused, overrides: StoredRules(overrides) }
+        } else {
+            TaskChange::Control { task, resets, paused, limits }
         };
         Ok(record(id, change))
     }
@@ -335,15 +335,16 @@ fn changed_policies(sub: &Subscription, level: Level, now: Timestamp) -> Option<
         return None;
     }
     let policies = policies.into_iter();
-    Some(match level >= Level::Outages {
-        true => TaskChange::StateRules {
+    Some(if level >= Level::Outages {
+        TaskChange::StateRules {
             default_attempts,
             policies: policies.map(|(name, it)| (name, StoredRules(it))).collect(),
-        },
-        false => TaskChange::State {
+        }
+    } else {
+        TaskChange::State {
             default_attempts,
             policies: policies.map(|(name, it)| (name, (&it).into())).collect(),
-        },
+        }
     })
 }
 
@@ -354,9 +355,10 @@ fn stored_policy<'a>(sub: &'a Subscription, name: &str) -> Option<&'a TaskRules>
 
 /// Returns a policy as it is stored. A task keeps the default of a worker that has it, whatever newer workers state.
 fn as_stored(policy: &TaskRules, statement: &Statement, level: Level) -> TaskRules {
-    let mut stored = match level >= Level::Outages {
-        true => policy.clone().at_level(level.number()),
-        false => TaskPolicy::from(policy).into(),
+    let mut stored = if level >= Level::Outages {
+        policy.clone().at_level(level.number())
+    } else {
+        TaskPolicy::from(policy).into()
     };
     stored.max_attempts = policy.max_attempts.or(statement.default_attempts);
     stored

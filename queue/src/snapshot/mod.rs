@@ -445,9 +445,10 @@ impl Queue {
         keys_of(part, next).find_map(|key| {
             let chunk = SetsChunk {
                 key,
-                done: match planted::is(Bug::DoneNotInSnapshot) {
-                    true => Vec::new(),
-                    false => sub.done.partial_bytes(key),
+                done: if planted::is(Bug::DoneNotInSnapshot) {
+                    Vec::new()
+                } else {
+                    sub.done.partial_bytes(key)
                 },
                 ready_set: sub.ready_set.chunk_bytes(key),
                 reopened: sub.reopened.chunk_bytes(key),

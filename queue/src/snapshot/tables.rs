@@ -159,9 +159,6 @@ impl Queue {
         for page in pages {
             self.store.restore(page, chunks.get(&page).cloned());
         }
-        match self.tables().all(AnyTable::is_consistent) {
-            true => Ok(()),
-            false => Err(INVALID),
-        }
+        if self.tables().all(AnyTable::is_consistent) { Ok(()) } else { Err(INVALID) }
     }
 }

@@ -22,9 +22,10 @@ pub(super) fn encode_tokens(tokens: &Tokens) -> Option<Bytes> {
         .filter(|(_, token)| token.limits != TokenLimits::default())
         .map(|(name, token)| (name, token.limits.encode()))
         .collect();
-    match limited.is_empty() {
-        true => super::encode_unless_empty(all.is_empty(), all),
-        false => super::encode(&(all, limited)),
+    if limited.is_empty() {
+        super::encode_unless_empty(all.is_empty(), all)
+    } else {
+        super::encode(&(all, limited))
     }
 }
 
@@ -32,10 +33,8 @@ pub(super) fn decode_tokens(chunk: u64, bytes: &[u8]) -> Result<Tokens> {
     let unreadable = || RestoreError::Chunk { chunk };
     let (mut by_name, rest): (BTreeMap<String, Token>, _) =
         postcard::take_from_bytes(bytes).map_err(|_| unreadable())?;
-    let limited: Vec<(&str, &[u8])> = match rest.is_empty() {
-        true => Vec::new(),
-        false => super::read::decode(chunk, rest)?,
-    };
+    let limited: Vec<(&str, &[u8])> =
+        if rest.is_empty() { Vec::new() } else { super::read::decode(chunk, rest)? };
     for (name, fields) in limited {
         let token = by_name.get_mut(name).ok_or_else(unreadable)?;
         token.limits = match TokenLimits::decode(fields, UnknownTags::Refuse) {

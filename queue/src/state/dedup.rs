@@ -85,9 +85,10 @@ impl Producer {
         };
         // A client that sends no key may not know the other kind.
         let has_key = || message.idempotency_key().is_some() || message.coalescing().is_some();
-        let kind = match run.offset & REPEAT != 0 && has_key() {
-            true => AckKind::Repeat,
-            false => AckKind::Duplicate,
+        let kind = if run.offset & REPEAT != 0 && has_key() {
+            AckKind::Repeat
+        } else {
+            AckKind::Duplicate
         };
         let offset = (run.offset & !REPEAT) + (sequence.0 - run.first);
         push_ack(rows, sequence, kind, offset);

@@ -248,9 +248,10 @@ impl<'a> Decoder<'a> {
 
     /// Reads what `Encoder::text_after` wrote. `None` stands for the empty text.
     pub fn text_after(&mut self, before: Option<&Arc<str>>) -> Option<Arc<str>> {
-        match self.value()? {
-            true => self.text().map(shared_text),
-            false => Some(before.cloned().unwrap_or_default()),
+        if self.value()? {
+            self.text().map(shared_text)
+        } else {
+            Some(before.cloned().unwrap_or_default())
         }
     }
 

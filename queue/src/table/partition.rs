@@ -437,25 +437,21 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
         merges_all: bool,
         store: &Store,
     ) -> (Vec<(u128, Self)>, usize) {
-        let epoch = match store.is_held(self.ticket) {
-            true => Epoch::Closing,
-            false => Epoch::Open,
-        };
+        let epoch = if store.is_held(self.ticket) { Epoch::Closing } else { Epoch::Open };
         let rows_max = store.scaled(V::PARTITION_ROWS);
         let is_too_long = self.len as usize > rows_max + rows_max / 2;
-        let bytes = match V::MAY_BE_LARGE {
-            true => self.bytes(),
-            false => self.stored_bytes(),
-        };
-        let kept = match merges_all || is_too_long || bytes > 2 * PAGE_BYTES_MAX {
-            true => 0,
-            false => self.pages_to_keep(store),
+        let bytes = if V::MAY_BE_LARGE { self.bytes() } else { self.stored_bytes() };
+        let kept = if merges_all || is_too_long || bytes > 2 * PAGE_BYTES_MAX {
+            0
+        } else {
+            self.pages_to_keep(store)
         };
         // Only a merge of all pages can split the partition, and drop its deletions.
         let is_whole = kept == 0;
-        let page_rows = match is_too_long {
-            true => self.len.div_ceil(self.len.div_ceil(rows_max as u64)) as usize,
-            false => usize::MAX,
+        let page_rows = if is_too_long {
+            self.len.div_ceil(self.len.div_ceil(rows_max as u64)) as usize
+        } else {
+            usize::MAX
         };
         let merged = self.pages[kept..].iter().rev();
         let merged_bytes: usize = merged.clone().map(|page| page.bytes as usize).sum();
@@ -581,9 +577,12 @@ fn is_scattered((first, last): (u128, u128)) -> bool {
 /// Returns a cursor at the newest stored version of a key, which may be a deletion.
 #[inline]
 fn find<V: Row>(pages: &[PageRef], key: u128, store: &Store) -> Option<Cursor> {
-    let may_contain = |page: &&PageRef| match V::HAS_DIGEST_KEYS {
-        true => (page.bloom(store)).is_none_or(|bloom| bloom.may_contain(key as u64)),
-        false => page.filter.may_contain(key),
+    let may_contain = |page: &&PageRef| {
+        if V::HAS_DIGEST_KEYS {
+            (page.bloom(store)).is_none_or(|bloom| bloom.may_contain(key as u64))
+        } else {
+            page.filter.may_contain(key)
+        }
     };
     let pages = pages.iter().rev();
     let pages = pages.filter(|page| page.first <= key && key <= page.last);

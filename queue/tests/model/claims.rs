@@ -237,9 +237,12 @@ impl World {
 
     /// Returns the claims that hold now.
     fn holding(&self) -> BTreeMap<Vec<u8>, u64> {
-        let is_unfinished = |offset| match self.subs.is_empty() {
-            true => offset >= self.first,
-            false => self.subs.iter().any(|sub| sub.unfinished.contains(&offset)),
+        let is_unfinished = |offset| {
+            if self.subs.is_empty() {
+                offset >= self.first
+            } else {
+                self.subs.iter().any(|sub| sub.unfinished.contains(&offset))
+            }
         };
         let claims = self.claims.iter();
         let holding = claims.filter(|(_, claim)| {

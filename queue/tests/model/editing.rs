@@ -132,9 +132,10 @@ impl World {
     fn choose_change(&self, a: u8, b: u8) -> (Collection, Change) {
         let id = self.sub(a);
         let is_stream = self.model.subs.get(&id).is_some_and(|sub| !sub.is_queue());
-        let collection = match is_stream || b.is_multiple_of(3) {
-            true => Collection::Delayed(self.topic(a / 128 * a)),
-            false => Collection::Subscription(id),
+        let collection = if is_stream || b.is_multiple_of(3) {
+            Collection::Delayed(self.topic(a / 128 * a))
+        } else {
+            Collection::Subscription(id)
         };
         let change = match (b / 3 % 7, &collection) {
             (0 | 1, _) => Change::RunNow,
@@ -180,10 +181,8 @@ impl World {
         if !matches!(collection, Collection::Subscription(_)) {
             return;
         }
-        let change = match b % 8 < 4 {
-            true => Change::RunNow,
-            false => Change::Reschedule(self.now.plus_ms(8_000)),
-        };
+        let change =
+            if b % 8 < 4 { Change::RunNow } else { Change::Reschedule(self.now.plus_ms(8_000)) };
         let offsets: Vec<_> = (bulk_action.next..bulk_action.end).map(Offset).collect();
         let record = self.core.edit_record(collection, change, &offsets, self.now);
         self.commit(&record.unwrap());

@@ -207,9 +207,10 @@ impl World {
             }
             Change::PauseOrResume => {
                 sub.is_paused = !sub.is_paused;
-                self.apply(&match sub.is_paused {
-                    true => Record::SubscriptionPause { subscription },
-                    false => Record::SubscriptionResume { subscription },
+                self.apply(&if sub.is_paused {
+                    Record::SubscriptionPause { subscription }
+                } else {
+                    Record::SubscriptionResume { subscription }
                 });
             }
             Change::Take => {

@@ -546,9 +546,10 @@ impl World {
     }
 
     fn is_finished(&self, sub: &Sub) -> bool {
-        match sub.is_queue() {
-            true => sub.items.iter().all(Item::is_finished) && sub.running_move().is_none(),
-            false => sub.committed == self.model.topics[&sub.topic].next(),
+        if sub.is_queue() {
+            sub.items.iter().all(Item::is_finished) && sub.running_move().is_none()
+        } else {
+            sub.committed == self.model.topics[&sub.topic].next()
         }
     }
 

@@ -203,10 +203,7 @@ fn is_deployed() -> bool {
 async fn work(client: &Client) -> anyhow::Result<()> {
     let tasks = Tasks::new(()).handle(echo).handle(hold);
     let tasks = if std::env::var_os("RESUMES").is_some() { tasks.handle(resume) } else { tasks };
-    let tasks = match is_deployed() {
-        true => tasks.handle(new_ping),
-        false => tasks.handle(ping),
-    };
+    let tasks = if is_deployed() { tasks.handle(new_ping) } else { tasks.handle(ping) };
     let mut terminate = signal(SignalKind::terminate())?;
     let shutdown = async move {
         terminate.recv().await;

@@ -121,9 +121,12 @@ fn waits_for(book: &Book, offset: u64, message: &Value) -> bool {
     let mut accounts = book.accounts.iter();
     let was_wanted = |settings: &Value| matches(&settings["filter"], book.message(offset), "");
     accounts.clone().any(|it| is_wanted(&it.settings))
-        && accounts.all(|it| match is_wanted(&it.settings) {
-            true => it.is_unstarted(offset),
-            false => !was_wanted(&it.settings),
+        && accounts.all(|it| {
+            if is_wanted(&it.settings) {
+                it.is_unstarted(offset)
+            } else {
+                !was_wanted(&it.settings)
+            }
         })
 }
 

@@ -198,9 +198,10 @@ fn check_report(
     let told_lost = count(told, field)? as usize;
     let told_dead = told["dead_lettered"].as_u64().unwrap_or(0) as usize;
     // An estimate may take one kind of loss for the other, but must not promise fewer.
-    let is_enough = match told["exact"] == true {
-        true => lost <= told_lost && died <= told_dead,
-        false => effect.lost.union(&effect.died).count() <= told_lost + told_dead,
+    let is_enough = if told["exact"] == true {
+        lost <= told_lost && died <= told_dead
+    } else {
+        effect.lost.union(&effect.died).count() <= told_lost + told_dead
     };
     ensure!(
         is_enough,

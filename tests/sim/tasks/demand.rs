@@ -55,11 +55,10 @@ impl Trial {
         let is_too_low = runnable + probes < taken;
         let most = if has_choices { 2 * taken } else { taken };
         let is_too_high = runnable > most && !may_wait_for_probe;
-        match is_too_low || is_too_high {
-            true => {
-                Err(format!("{runnable} jobs count as runnable, but takes get {taken}: {tasks:?}"))
-            }
-            false => Ok(taken > 0),
+        if is_too_low || is_too_high {
+            Err(format!("{runnable} jobs count as runnable, but takes get {taken}: {tasks:?}"))
+        } else {
+            Ok(taken > 0)
         }
     }
 

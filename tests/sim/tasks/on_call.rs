@@ -116,9 +116,10 @@ fn command_for_groups(tasks: &Tasks, rng: &mut Rng) -> Option<Box<Request>> {
     // Most of the older groups have ended, so it prefers the later ones.
     let age = rng.below(groups.all.len().max(1) as u64) / rng.between(1, 4);
     let (follow_up, group) = groups.all.iter().nth_back(age as usize)?;
-    let place = match group.parts.is_empty() || rng.percent(50) {
-        true => Place::Job(*follow_up),
-        false => *rng.pick(&group.parts),
+    let place = if group.parts.is_empty() || rng.percent(50) {
+        Place::Job(*follow_up)
+    } else {
+        *rng.pick(&group.parts)
     };
     let (id, offset) = witness.locate(place)?;
     let found = witness.explain_in(&witness.queue, place)?;

@@ -156,10 +156,11 @@ impl Worker {
             return;
         }
         let lease_us = tasks.plan.config.lease_ms * 1_000;
-        let (run_us, renew_us) = match cx.roll_fault(50) {
+        let (run_us, renew_us) = if cx.roll_fault(50) {
             // Half of the slow jobs hang, and so settle after their leases have ended.
-            true => (cx.rng.below(2 * lease_us), *cx.rng.pick(&[lease_us / 3, 2 * lease_us])),
-            false => (cx.rng.below(2 * tasks.plan.run_us), lease_us / 3),
+            (cx.rng.below(2 * lease_us), *cx.rng.pick(&[lease_us / 3, 2 * lease_us]))
+        } else {
+            (cx.rng.below(2 * tasks.plan.run_us), lease_us / 3)
         };
         let mut run = Run {
             ends_at: cx.now + if cx.is_draining { 0 } else { run_us },

@@ -88,10 +88,7 @@ impl World {
             self.machine.shard = None;
             self.stop();
         } else {
-            let calls = match self.rng.percent(70) {
-                true => self.rng.below(8),
-                false => self.rng.below(80),
-            };
+            let calls = if self.rng.percent(70) { self.rng.below(8) } else { self.rng.below(80) };
             self.trace_line(|| format!("crash in {calls} calls"));
             self.machine.disk.lose_power_after(calls);
         }
@@ -174,10 +171,7 @@ impl World {
 
     /// Aborts the round after a power loss. The log tolerates some failed calls, so the shard may not have noticed.
     pub(super) fn is_powered(&self) -> Result<(), Abort> {
-        match self.machine.disk.is_off() {
-            true => Err(Abort::Power),
-            false => Ok(()),
-        }
+        if self.machine.disk.is_off() { Err(Abort::Power) } else { Ok(()) }
     }
 
     pub(super) fn aborted(&mut self, abort: &Abort) {

@@ -56,10 +56,7 @@ impl World {
         if std::mem::replace(&mut self.checked_at_round, rounds) == rounds {
             return false;
         }
-        match self.is_cluster() {
-            true => self.is_cluster_drained(),
-            false => self.is_drained(),
-        }
+        if self.is_cluster() { self.is_cluster_drained() } else { self.is_drained() }
     }
 
     pub(super) fn is_drained(&self) -> bool {

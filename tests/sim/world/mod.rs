@@ -289,9 +289,10 @@ impl World {
     /// Appends a line to the trace, if tracing is on. In a cluster, the line names the selected member.
     pub(crate) fn trace_line(&mut self, line: impl FnOnce() -> String) {
         if let Some(trace) = &self.trace {
-            let now = match self.is_cluster() {
-                true => format!("{} [{}]", self.now, self.machine.selected),
-                false => self.now.to_string(),
+            let now = if self.is_cluster() {
+                format!("{} [{}]", self.now, self.machine.selected)
+            } else {
+                self.now.to_string()
             };
             let mut trace =
                 trace.lock().expect("the trace lock is not poisoned: a panic ends the run");
@@ -356,10 +357,7 @@ impl World {
         self.now = at;
         if round <= event {
             self.machine.selected = machine;
-            match self.is_cluster() {
-                true => self.member_round(),
-                false => self.round(),
-            }
+            if self.is_cluster() { self.member_round() } else { self.round() }
         } else if let Some((_, (machine, scheduled))) = self.events.pop_first() {
             self.machine.selected = machine;
             self.handle_event(scheduled);
@@ -402,10 +400,7 @@ impl World {
             Scheduled::Crash => {
                 if !self.is_draining {
                     self.schedule_crash();
-                    match self.is_cluster() {
-                        true => self.inject_cluster_fault(),
-                        false => self.crash_soon(),
-                    }
+                    if self.is_cluster() { self.inject_cluster_fault() } else { self.crash_soon() }
                 }
             }
             Scheduled::DiskError => {
@@ -441,9 +436,10 @@ impl World {
             return;
         };
         let first_new = self.history.events.len();
-        let is_up = match self.is_cluster() {
-            true => self.serving_members().next().is_some(),
-            false => self.machine.shard.is_some(),
+        let is_up = if self.is_cluster() {
+            self.serving_members().next().is_some()
+        } else {
+            self.machine.shard.is_some()
         };
         let mut cx = ClientContext {
             rng: &mut self.rng,

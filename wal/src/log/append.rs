@@ -159,9 +159,10 @@ impl<S: Storage> Log<S> {
     ) -> Result<(), LogError> {
         let first = self.durable.next();
         let active = self.active.as_mut().expect("ensure_capacity started a segment");
-        let mut written = match planted::is(Bug::AckBeforeSync) && first.0.is_multiple_of(16) {
-            true => active.file.write_at(active.end, bytes),
-            false => active.prezeroer.write(&*active.file, active.end, bytes, &self.pool),
+        let mut written = if planted::is(Bug::AckBeforeSync) && first.0.is_multiple_of(16) {
+            active.file.write_at(active.end, bytes)
+        } else {
+            active.prezeroer.write(&*active.file, active.end, bytes, &self.pool)
         };
         if written.is_err() && planted::is(Bug::RetryFailedSync) {
             written = active.file.sync_data();
@@ -266,10 +267,7 @@ impl<S: Storage> Log<S> {
         block.extend_from_slice(&header.encode());
         let written =
             file.write_durable_at(0, &block).and_then(|()| file.sync_data()).and_then(|()| {
-                match planted::is(Bug::NoDirectorySync) {
-                    true => Ok(()),
-                    false => self.storage.sync_dir(),
-                }
+                if planted::is(Bug::NoDirectorySync) { Ok(()) } else { self.storage.sync_dir() }
             });
         let length = written.and_then(|()| file.len());
         let file_bytes = length.map_err(|source| self.poison_io("create", &name, source))?;

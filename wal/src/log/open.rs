@@ -140,9 +140,10 @@ impl<S: Storage> Log<S> {
         let (snapshot, older, restored) = restored?;
         // 3. Classify the entries. This needs both results, because a snapshot also confirms entries.
         let replay_from = snapshot.as_ref().map_or(LogIndex::NONE, Snapshot::index);
-        let recorded = match listing.has_durable_index {
-            true => durable_index::read(&storage, state),
-            false => LogIndex::NONE,
+        let recorded = if listing.has_durable_index {
+            durable_index::read(&storage, state)
+        } else {
+            LogIndex::NONE
         };
         let classified = found?.classify(state, replay_from, recorded, &mut report);
         report.epoch = manifest.state().epoch;

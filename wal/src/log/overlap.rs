@@ -161,9 +161,10 @@ impl<S: Storage> Log<S> {
         self.check_writable()?;
         let active = self.active.as_mut().expect("a segment with writes in flight stays active");
         let entries = &mut active.in_flight.entries;
-        let is_written = match planted::is(Bug::DurableOutOfOrder) {
-            true => entries.iter().any(|entry| entry.is_written),
-            false => entries.front().is_some_and(|entry| entry.is_written),
+        let is_written = if planted::is(Bug::DurableOutOfOrder) {
+            entries.iter().any(|entry| entry.is_written)
+        } else {
+            entries.front().is_some_and(|entry| entry.is_written)
         };
         let Some(entry) = is_written.then(|| entries.pop_front()).flatten() else {
             return Ok(None);

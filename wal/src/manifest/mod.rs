@@ -112,9 +112,10 @@ impl<S: Storage> Manifest<S> {
             self.renew()?;
         }
         let bytes = encode(&self.pool, &change, self.sequence + 1, durable, self.previous_crc);
-        let written = match planted::is(Bug::ManifestNotSynced) {
-            true => self.file.write_at(self.end, &bytes.0),
-            false => self.file.write_durable_at(self.end, &bytes.0),
+        let written = if planted::is(Bug::ManifestNotSynced) {
+            self.file.write_at(self.end, &bytes.0)
+        } else {
+            self.file.write_durable_at(self.end, &bytes.0)
         };
         written.map_err(ManifestError)?;
         self.end += bytes.0.len() as u64;

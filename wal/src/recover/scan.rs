@@ -259,9 +259,10 @@ impl<'a, F: StorageFile> Window<'a, F> {
             // Request whole blocks, even past the end, so that the read needs no bounce buffer.
             self.bytes.resize(ahead.next_multiple_of(BLOCK_BYTES));
             self.start = at;
-            let read = match planted::is(Bug::TrustPageCache) {
-                true => self.file.read_at(at, &mut self.bytes),
-                false => self.file.read_uncached_at(at, &mut self.bytes),
+            let read = if planted::is(Bug::TrustPageCache) {
+                self.file.read_at(at, &mut self.bytes)
+            } else {
+                self.file.read_uncached_at(at, &mut self.bytes)
             };
             let read = match read {
                 Err(_) if self.on_read_error == OnReadError::SkipIfConfirmed => {

@@ -69,10 +69,8 @@ impl Prezeroer {
         if self.small_run <= SMALL_RUN_MIN || self.until >= end + 2 * room {
             return None;
         }
-        let start = match planted::is(Bug::ZerosOverEntries) {
-            true => end,
-            false => self.until.max(end + room),
-        };
+        let start =
+            if planted::is(Bug::ZerosOverEntries) { end } else { self.until.max(end + room) };
         let stop = self.file_bytes.min(start + 2 * room);
         if start >= stop {
             return None;

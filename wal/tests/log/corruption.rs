@@ -515,10 +515,8 @@ fn only_a_footer_with_the_segments_uuid_signals_a_newer_format() {
             let mut block = vec![0; BLOCK as usize];
             file.read_at(at, &mut block).unwrap();
             if block.starts_with(b"MPFOOTR1\x01") {
-                let damaged = match is_payload {
-                    true => vec![7; BLOCK as usize],
-                    false => footer_of(2, block),
-                };
+                let damaged =
+                    if is_payload { vec![7; BLOCK as usize] } else { footer_of(2, block) };
                 file.write_at(at, &damaged).unwrap();
                 footers += 1;
             }

@@ -252,9 +252,10 @@ fn a_corrupt_live_record_names_its_segment_and_replaces_nothing() {
         let before = files(&storage, "");
         let second = log.segments()[1].clone();
         let name = &files(&storage, "seg-")[1];
-        match is_unreadable {
-            true => storage.fail_reads(name, 4096..8192).unwrap(),
-            false => storage.corrupt(name, 4096 + 400, 1).unwrap(),
+        if is_unreadable {
+            storage.fail_reads(name, 4096..8192).unwrap()
+        } else {
+            storage.corrupt(name, 4096 + 400, 1).unwrap()
         }
         let outcome = pack(&mut log, keep(live())).unwrap();
         assert!(

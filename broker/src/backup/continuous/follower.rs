@@ -61,8 +61,9 @@ async fn read(
     let repository = repository.map_err(|error| error.to_string())?;
     let backup = repository.backup(number).await;
     let backup = backup.map_err(|error| error.to_string())?;
-    match backup.time == time {
-        true => Ok((repository, Stored::of(&backup))),
-        false => Err(format!("backup {number} at {location} is another one")),
+    if backup.time == time {
+        Ok((repository, Stored::of(&backup)))
+    } else {
+        Err(format!("backup {number} at {location} is another one"))
     }
 }

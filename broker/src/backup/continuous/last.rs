@@ -48,10 +48,7 @@ impl Writer {
             let stopped = WireError::new(ErrorCode::Recovering, "the broker's log has failed");
             return Err(BackupError::Source(stopped));
         };
-        let wanted = match is_serving {
-            true => applied,
-            false => applied.min(self.served_until),
-        };
+        let wanted = if is_serving { applied } else { applied.min(self.served_until) };
         if wanted <= index {
             return Ok(());
         }

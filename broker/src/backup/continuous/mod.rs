@@ -306,11 +306,10 @@ impl Writer {
         let is_logged =
             |(logged, at): (_, Instant)| logged == kind && at.elapsed() < LISTING_INTERVAL;
         if !self.failure.is_some_and(is_logged) {
-            match self.is_refused {
-                true => tracing::error!(%error, "the continuous backup failed and keeps trying"),
-                false => {
-                    tracing::error!(%error, "the continuous backup failed and keeps trying; messages are not affected");
-                }
+            if self.is_refused {
+                tracing::error!(%error, "the continuous backup failed and keeps trying")
+            } else {
+                tracing::error!(%error, "the continuous backup failed and keeps trying; messages are not affected");
             }
             self.failure = Some((kind, Instant::now()));
         }
@@ -336,9 +335,10 @@ impl<'a> Local<'a> {
 
 impl Source for Local<'_> {
     async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {
-        match self.is_stopping {
-            true => backup::begin_last(self.context, call).await,
-            false => backup::begin(self.context, call).await,
+        if self.is_stopping {
+            backup::begin_last(self.context, call).await
+        } else {
+            backup::begin(self.context, call).await
         }
     }
 

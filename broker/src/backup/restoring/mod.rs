@@ -112,10 +112,7 @@ pub async fn restore(
 
 fn paused_warning(count: usize, backup: &Backup) -> String {
     let plural = if count == 1 { "" } else { "s" };
-    let secrets = match backup.has_keys() {
-        true => "",
-        false => "give each endpoint its new secret, and ",
-    };
+    let secrets = if backup.has_keys() { "" } else { "give each endpoint its new secret, and " };
     format!(
         "paused {count} push subscription{plural}, so that this copy calls no endpoint; once it replaces the original, \
          {secrets}run `millpond subscription resume` for each"
@@ -129,9 +126,10 @@ fn is_vacant(data: &Path) -> io::Result<bool> {
         entries => entries?,
     };
     // The root of a new file system has `lost+found`.
-    let allowed: &[&str] = match restore_marker(data).exists() {
-        true => &["lost+found", RESTORE_MARKER, once::SOURCE_FILE, LOG_FOLDER, "tls"],
-        false => &["lost+found"],
+    let allowed: &[&str] = if restore_marker(data).exists() {
+        &["lost+found", RESTORE_MARKER, once::SOURCE_FILE, LOG_FOLDER, "tls"]
+    } else {
+        &["lost+found"]
     };
     for entry in entries {
         let name = entry?.file_name();
@@ -194,10 +192,7 @@ fn save_keys(data: &Path, backup: &Backup) -> io::Result<()> {
     }
     for name in KEY_FILES {
         if let Some(bytes) = backup.key_file(name) {
-            let readers = match name.ends_with(".key") {
-                true => Readers::Owner,
-                false => Readers::Everyone,
-            };
+            let readers = if name.ends_with(".key") { Readers::Owner } else { Readers::Everyone };
             std::fs::create_dir_all(&directory)?;
             replace(&directory.join(name), bytes, readers)?;
         }

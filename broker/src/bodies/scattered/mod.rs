@@ -88,13 +88,10 @@ pub(super) fn read<S: Storage>(
 
 /// Copies the messages of a run if they would keep a much larger buffer alive.
 pub(super) fn detached(run: Run) -> Run {
-    match run.messages.len() < run.pinned / 2 {
-        true => Run {
-            messages: Bytes::copy_from_slice(&run.messages),
-            pinned: run.messages.len(),
-            ..run
-        },
-        false => run,
+    if run.messages.len() < run.pinned / 2 {
+        Run { messages: Bytes::copy_from_slice(&run.messages), pinned: run.messages.len(), ..run }
+    } else {
+        run
     }
 }
 

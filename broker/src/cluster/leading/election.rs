@@ -101,9 +101,10 @@ pub async fn respond(node: &Node, ballot: &Ballot) -> io::Result<VoteResponse<Ty
         vote: convert::raft_vote(ballot.vote),
         last_log_id: ballot.last.map(convert::log_id),
         // Raft refuses every candidate during its leader's long lease, unless that leader is named here.
-        leadership_transfer_from: match is_open {
-            true => Some(own),
-            false => handed_over.map(convert::raft_vote),
+        leadership_transfer_from: if is_open {
+            Some(own)
+        } else {
+            handed_over.map(convert::raft_vote)
         },
     };
     node.raft.vote(request).await.map_err(io::Error::other)
@@ -189,9 +190,10 @@ async fn poll_voters(node: &Node) {
     while !is_majority(&members, |id| granted.contains(&id))
         && let Some((id, is_granted)) = asking.next().await
     {
-        match is_granted {
-            true => granted.insert(id),
-            false => granted.remove(&id),
+        if is_granted {
+            granted.insert(id)
+        } else {
+            granted.remove(&id)
         };
         asking.push(ask(id, node.election_timeout / 4));
     }

@@ -255,12 +255,11 @@ async fn serve(node: &Node, term: u64) -> End {
                 }
                 None => return End::Replaced,
             },
-            is_accepted = &mut in_flight => match is_accepted {
-                true => {
-                    record(timed.take());
-                    in_flight = future::pending().boxed();
-                }
-                false => return End::WriteRefused,
+            is_accepted = &mut in_flight => if is_accepted {
+                record(timed.take());
+                in_flight = future::pending().boxed();
+            } else {
+                return End::WriteRefused;
             },
         }
     }

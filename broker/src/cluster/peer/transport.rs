@@ -133,9 +133,10 @@ impl Transport {
             drop(send);
             read_reply(&mut recv).await
         };
-        match payloads.is_empty() {
-            true => timeout(REPLY_TIMEOUT, exchange).await.map_err(|_| no_reply(address))?,
-            false => while_sending(&connection, address, exchange).await,
+        if payloads.is_empty() {
+            timeout(REPLY_TIMEOUT, exchange).await.map_err(|_| no_reply(address))?
+        } else {
+            while_sending(&connection, address, exchange).await
         }
     }
 
@@ -255,9 +256,10 @@ pub async fn call_as_guest(
 /// Connects from a new socket, which closes with the connection.
 pub async fn dial_as_guest(tls: QuicClientConfig, address: &str) -> io::Result<Connection> {
     let found = Names::default().look_up(address).addresses().await?;
-    let mut endpoint = Endpoint::client(match found.iter().any(SocketAddr::is_ipv4) {
-        true => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        false => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    let mut endpoint = Endpoint::client(if found.iter().any(SocketAddr::is_ipv4) {
+        (Ipv4Addr::UNSPECIFIED, 0).into()
+    } else {
+        (Ipv6Addr::UNSPECIFIED, 0).into()
     })?;
     endpoint.set_default_client_config(client_config(tls));
     handshake(&endpoint, address, &found, ANY_MEMBER).await

@@ -25,9 +25,10 @@ pub fn entry_id(id: LogIdOf<Types>) -> EntryId {
 }
 
 pub fn raft_vote(vote: Vote) -> VoteOf<Types> {
-    match vote.is_elected {
-        true => openraft::Vote::new_committed(vote.term, vote.candidate),
-        false => openraft::Vote::new(vote.term, vote.candidate),
+    if vote.is_elected {
+        openraft::Vote::new_committed(vote.term, vote.candidate)
+    } else {
+        openraft::Vote::new(vote.term, vote.candidate)
     }
 }
 

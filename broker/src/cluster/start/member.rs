@@ -92,9 +92,10 @@ pub(crate) fn prepare(
 pub(crate) fn check_settings(config: &Config, storage: &Store) -> Result<(), StartError> {
     let checked = check_not_a_member(config).or_else(|refusal| {
         // An unreadable manifest is reported by the recovery that follows.
-        match storage.list()?.is_empty() || matches!(millpond_wal::is_replica(storage), Ok(false)) {
-            true => Err(refusal),
-            false => Ok(()),
+        if storage.list()?.is_empty() || matches!(millpond_wal::is_replica(storage), Ok(false)) {
+            Err(refusal)
+        } else {
+            Ok(())
         }
     });
     checked.map_err(|error| StartError::io("start a broker in", &config.data, error))

@@ -59,10 +59,7 @@ impl Clones {
             Calls { member, from, first_at: now, last_at: now }
         });
         calls.last_at = now;
-        Some(match calls.is_lasting() {
-            true => Suspicion::Certain,
-            false => Suspicion::Likely,
-        })
+        Some(if calls.is_lasting() { Suspicion::Certain } else { Suspicion::Likely })
     }
 
     /// Returns the member and the address of each certain clone that is still calling.

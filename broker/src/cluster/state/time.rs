@@ -83,10 +83,7 @@ impl Time {
 
 /// Forgets the kept time if the clock's anchor is missing. An operator deletes that to have the wall clock trusted.
 pub fn forget_without_anchor(data: &Path) -> io::Result<()> {
-    match anchor_path(data).exists() {
-        true => Ok(()),
-        false => remove_if_exists(&path(data)),
-    }
+    if anchor_path(data).exists() { Ok(()) } else { remove_if_exists(&path(data)) }
 }
 
 pub fn path(data: &Path) -> PathBuf {

@@ -254,9 +254,10 @@ fn check_length(context: &Context, confirmed: u64) -> Result<(), Dispute> {
     // The order matters: the log grows before a repair ends.
     let is_being_repaired = context.forgotten.lock().is_some();
     let found = context.last_entry().map_or(0, |id| id.index.0);
-    match is_being_repaired || found >= confirmed {
-        true => Ok(()),
-        false => Err(Dispute::ExpectsMore { found, confirmed }),
+    if is_being_repaired || found >= confirmed {
+        Ok(())
+    } else {
+        Err(Dispute::ExpectsMore { found, confirmed })
     }
 }
 

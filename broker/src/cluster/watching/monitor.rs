@@ -81,16 +81,18 @@ pub async fn reclaim_space(node: Arc<Node>) {
             lead_reclaiming(&node, &metrics).await;
             too_old = keep_entries_after_copies(&node, &metrics, too_old);
         }
-        let not_needed = match node.context.status.lock().is_disk_low {
-            true => u64::MAX,
-            false => node.context.slowest_confirmed().max(too_old),
+        let not_needed = if node.context.status.lock().is_disk_low {
+            u64::MAX
+        } else {
+            node.context.slowest_confirmed().max(too_old)
         };
         let upto = report.purgeable.0.min(not_needed).max(report.purged.0);
         if upto > metrics.purged.map_or(0, |id| id.index) {
             // Raft purges only up to the last snapshot that it knows of. Asking for a snapshot shows it the shard's newest.
-            let _ = match upto > metrics.snapshot.map_or(0, |id| id.index) {
-                true => node.raft.trigger().snapshot().await,
-                false => node.raft.trigger().purge_log(upto).await,
+            let _ = if upto > metrics.snapshot.map_or(0, |id| id.index) {
+                node.raft.trigger().snapshot().await
+            } else {
+                node.raft.trigger().purge_log(upto).await
             };
         }
         forward_reclaim_requests(&node, &metrics, report.reclaim_requests).await;

@@ -119,9 +119,10 @@ impl Observer {
         let before = std::mem::take(&mut self.arrivals);
         let mut receiving = BTreeSet::new();
         for (&id, _) in metrics.membership_config.nodes() {
-            let reported = match id == node.context.id {
-                true => Some(node.context.arrival()),
-                false => node.reports.contact(id).report.map(|report| report.arrival),
+            let reported = if id == node.context.id {
+                Some(node.context.arrival())
+            } else {
+                node.reports.contact(id).report.map(|report| report.arrival)
             };
             let known = before.get(&id).copied().unwrap_or_default();
             let further = reported.filter(|&arrival| arrival > known);
@@ -182,10 +183,7 @@ impl Wait {
     /// Takes an observation that was made `step` after the last one, and returns the length of the wait.
     fn advance(&mut self, index: u64, goal: u64, step: Duration) -> Duration {
         let has_moved = std::mem::replace(&mut self.index, index) != index;
-        self.length = match has_moved || index >= goal {
-            true => Duration::ZERO,
-            false => self.length + step,
-        };
+        self.length = if has_moved || index >= goal { Duration::ZERO } else { self.length + step };
         self.length
     }
 }

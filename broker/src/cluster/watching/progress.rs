@@ -53,10 +53,8 @@ pub fn load(data: &Path, context: &Context) {
 /// Advances the indexes from the leader's view. An entry that it has applied is committed and on its own disk.
 pub fn advance(node: &Node, metrics: &Metrics) {
     let applied = metrics.last_applied.map_or(0, |id| id.index);
-    let reached = |id| match id == node.context.id {
-        true => applied,
-        false => applied.min(confirmed(metrics, id)),
-    };
+    let reached =
+        |id| if id == node.context.id { applied } else { applied.min(confirmed(metrics, id)) };
     let members = metrics.membership_config.nodes();
     node.context.merge_progress(&members.map(|(&id, _)| (id, reached(id))).collect());
 }

@@ -23,9 +23,10 @@ impl TracesConfig {
             if receiver_of_file.is_some_and(|of_file| of_file != receiver) {
                 reader.skip_keys_of_file();
             }
-            match is_rejected {
-                true => reader.skip_connection(),
-                false => reader.read_connection(),
+            if is_rejected {
+                reader.skip_connection()
+            } else {
+                reader.read_connection()
             }
             reader.read_resource();
             reader.read_sampler();
@@ -66,9 +67,10 @@ impl Reader<'_> {
         }
         let is_base = !endpoint.0.contains("_TRACES_");
         self.set(Some(endpoint), |config, url| {
-            config.endpoint = Some(match is_base {
-                true => format!("{}{TRACES_PATH}", url.trim_end_matches('/')),
-                false => url.to_owned(),
+            config.endpoint = Some(if is_base {
+                format!("{}{TRACES_PATH}", url.trim_end_matches('/'))
+            } else {
+                url.to_owned()
             });
             Some(())
         });

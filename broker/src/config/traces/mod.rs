@@ -110,9 +110,10 @@ impl TracesConfig {
             return Ok(None);
         };
         let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
-        let url = match rest.trim_end_matches('/').contains(['/', '?']) {
-            true => text.parse::<Uri>(),
-            false => format!("{}{TRACES_PATH}", text.trim_end_matches('/')).parse(),
+        let url = if rest.trim_end_matches('/').contains(['/', '?']) {
+            text.parse::<Uri>()
+        } else {
+            format!("{}{TRACES_PATH}", text.trim_end_matches('/')).parse()
         };
         // The value is not quoted, because it may hold a key.
         let url = url.ok().filter(is_usable).ok_or_else(|| ConfigError::Value {

@@ -121,9 +121,10 @@ pub(super) fn stall(member: &MemberHealth) -> Option<Finding> {
     };
     let behind = voters(member).filter(|(_, state)| state.lag > 0);
     let causes: Vec<_> = behind.map(cause).collect();
-    let causes = match causes.is_empty() {
-        true => "the leader has not stored the last entry".to_owned(),
-        false => causes.join(", and "),
+    let causes = if causes.is_empty() {
+        "the leader has not stored the last entry".to_owned()
+    } else {
+        causes.join(", and ")
     };
     Some(stalled(&stall_problem(member, &causes)))
 }
@@ -149,15 +150,14 @@ fn no_leader(member: &MemberHealth) -> Finding {
     let voters = member.peers.iter().filter(|peer| peer.is_voter);
     let causes: Vec<_> = voters.filter_map(cause).collect();
     let problem = "this member is not in contact with a majority that has a leader";
-    match causes.is_empty() {
-        true => Kind::NoLeader.finding(
-            problem,
-            "if no election ends this within seconds, read the members' logs",
-        ),
-        false => Kind::NoLeader.finding(
+    if causes.is_empty() {
+        Kind::NoLeader
+            .finding(problem, "if no election ends this within seconds, read the members' logs")
+    } else {
+        Kind::NoLeader.finding(
             &format!("{problem}: {}", causes.join(", and ")),
             "start or repair those members, and check that their peer addresses resolve and are open for UDP",
-        ),
+        )
     }
 }
 
@@ -225,16 +225,14 @@ fn of_clocks(member: &MemberHealth) -> Vec<Finding> {
     let upper = clocks[clocks.len() / 2];
     let median = std::cmp::min_by_key(lower, upper, |(ahead_ms, _)| ahead_ms.unsigned_abs());
     let apart = |one_ms: i64, other_ms: i64| Duration::from_millis(one_ms.abs_diff(other_ms));
-    let (right_ms, whose) = match apart(median.0, 0) > CLOCK_DIFFERENCE_MAX {
-        true => (median.0, format!("that of member {}", median.1)),
-        false => (0, "the leader's".to_owned()),
+    let (right_ms, whose) = if apart(median.0, 0) > CLOCK_DIFFERENCE_MAX {
+        (median.0, format!("that of member {}", median.1))
+    } else {
+        (0, "the leader's".to_owned())
     };
     clocks.retain(|&(ahead_ms, _)| apart(ahead_ms, right_ms) > CLOCK_DIFFERENCE_MAX);
     let findings = clocks.into_iter().map(|(ahead_ms, address)| {
-        let side = match ahead_ms > right_ms {
-            true => "ahead of",
-            false => "behind",
-        };
+        let side = if ahead_ms > right_ms { "ahead of" } else { "behind" };
         let seconds = apart(ahead_ms, right_ms).as_secs();
         let problem =
             format!("member {address} has a system clock that is {seconds} s {side} {whose}");
@@ -283,9 +281,10 @@ fn of_peer(member: &MemberHealth, peer: &PeerHealth, settings: &Settings) -> Vec
         let theirs = &state.version;
         let ours = env!("CARGO_PKG_VERSION");
         let problem = format!("member {address} runs version {theirs}, and the leader {ours}");
-        let remedy = match is_too_old(theirs) {
-            true => format!("upgrade it now, because a member needs {OLDEST_RELEASE} or later"),
-            false => "finish the rolling upgrade".to_owned(),
+        let remedy = if is_too_old(theirs) {
+            format!("upgrade it now, because a member needs {OLDEST_RELEASE} or later")
+        } else {
+            "finish the rolling upgrade".to_owned()
         };
         found.push(Kind::VersionsDiffer.finding(&problem, &remedy));
     }

@@ -47,9 +47,10 @@ pub fn task_remedy(
     let step = |purpose, command| RemedyStep { purpose, command };
     let advise = |purpose| step(purpose, None);
     let run = |words: &str, purpose| {
-        let command = match task.starts_with('-') {
-            true => format!("millpond task {words} {queue} -- {name}"),
-            false => format!("millpond task {words} {name} {queue}"),
+        let command = if task.starts_with('-') {
+            format!("millpond task {words} {queue} -- {name}")
+        } else {
+            format!("millpond task {words} {name} {queue}")
         };
         step(purpose, Some(command))
     };

@@ -136,9 +136,10 @@ impl Scan {
         let (shard, _) = self.health.inner.shard.get().ok_or(Stopped)?;
         let slice = shard.inspect_slice(move |shard| (cursor.advance(shard), cursor));
         let (views, cursor) = timeout(self.patience, slice).await.map_err(|_| Stopped)??;
-        match cursor.is_done {
-            true => self.unclaimed = cursor.unclaimed,
-            false => self.cursor = Some(cursor),
+        if cursor.is_done {
+            self.unclaimed = cursor.unclaimed
+        } else {
+            self.cursor = Some(cursor)
         }
         Ok(Some(views))
     }

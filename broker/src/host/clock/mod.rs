@@ -384,16 +384,17 @@ pub fn behind_us(now: Timestamp) -> i64 {
 #[must_use]
 pub fn warning(now: Timestamp) -> Option<String> {
     let behind_us = behind_us(now);
-    let (side, advice) = match behind_us > 0 {
-        true => (
+    let (side, advice) = if behind_us > 0 {
+        (
             "behind",
             "if the machine's clock is right, stop the broker, delete `clock` in its data directory, \
              and start it",
-        ),
-        false => (
+        )
+    } else {
+        (
             "ahead of",
             "if the machine's clock is right, see \"The clock was wrong\" in docs/operate/troubleshooting.md",
-        ),
+        )
     };
     let minutes = behind_us.unsigned_abs() / MINUTE_US;
     let text = format!("the broker's clock is {minutes} min {side} the machine's; {advice}");

@@ -46,9 +46,10 @@ pub(super) fn serve(parts: &Parts) -> Option<Response> {
         (ETAG, &tag),
     ];
     let cached = parts.headers.get(IF_NONE_MATCH);
-    Some(match cached.is_some_and(|cached| *cached == *tag) {
-        true => (StatusCode::NOT_MODIFIED, headers).into_response(),
-        false => (headers, content).into_response(),
+    Some(if cached.is_some_and(|cached| *cached == *tag) {
+        (StatusCode::NOT_MODIFIED, headers).into_response()
+    } else {
+        (headers, content).into_response()
     })
 }
 

@@ -79,9 +79,10 @@ impl Routes {
         // The headers share the connection's read buffer, so they must not outlive this call during a long poll.
         let is_head = parts.method == Method::HEAD;
         let mut headers = parts.headers;
-        match headers.capacity() <= KEPT_HEADERS_MAX {
-            true => headers.clear(),
-            false => headers = HeaderMap::new(),
+        if headers.capacity() <= KEPT_HEADERS_MAX {
+            headers.clear()
+        } else {
+            headers = HeaderMap::new()
         }
         async move {
             let reply = match handling {

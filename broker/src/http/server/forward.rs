@@ -101,9 +101,10 @@ pub(super) async fn send(
 ) -> Response<Bytes> {
     let cluster = &server.context.cluster;
     let share = sender.share().clone();
-    let deadline = match server.is_cut_off.load(Ordering::Relaxed) {
-        true => Instant::now(),
-        false => Instant::now() + LEADER_WAIT,
+    let deadline = if server.is_cut_off.load(Ordering::Relaxed) {
+        Instant::now()
+    } else {
+        Instant::now() + LEADER_WAIT
     };
     let leases = leases_messages(&parts, &body);
     let _tracked = leases.then(|| server.context.forwarded_takes.token());
@@ -246,9 +247,10 @@ async fn exchange(
         write(tunnel, body).await?;
     }
     loop {
-        let reply = match leases && *may_be_applied {
-            true => Box::pin(read_reply_to_take(server, tunnel)).await?,
-            false => read_message(tunnel).await?,
+        let reply = if leases && *may_be_applied {
+            Box::pin(read_reply_to_take(server, tunnel)).await?
+        } else {
+            read_message(tunnel).await?
         };
         match reply {
             Reply::SendBody => {
@@ -346,9 +348,10 @@ async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<R
             WireError::new(code, text).retry_after(RETRY_AFTER_MS)
         })?;
         // A follower that requires tokens has verified the signature.
-        let share = match forwarded.requires_token {
-            true => sender.share().clone(),
-            false => sender.body_share(context),
+        let share = if forwarded.requires_token {
+            sender.share().clone()
+        } else {
+            sender.body_share(context)
         };
         let permit = body::reserve(server, body::cost(body_bytes), &share).await?;
         Ok((sender, task, permit))

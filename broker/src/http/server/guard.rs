@@ -149,11 +149,12 @@ pub(super) fn check_browser(config: &ApiConfig, headers: &HeaderMap) -> Result<(
         let mut own = host.as_deref().into_iter().chain(config.public_authority());
         own.any(|own| own.eq_ignore_ascii_case(authority))
     });
-    match is_own {
-        true => Ok(()),
-        false => refuse(format!(
+    if is_own {
+        Ok(())
+    } else {
+        refuse(format!(
             "a web page from {origin:?} may not use this broker, which requires no token"
-        )),
+        ))
     }
 }
 

@@ -131,9 +131,10 @@ async fn receive(
     if must_leave {
         parts.headers.insert(CROWDED, HeaderValue::from_static("1"));
     }
-    let mut response = match context.cluster.is_serving_here() {
-        true => dispatch(server, state, sender, parts, body, permits).await,
-        false => Box::pin(forward::send(server, state, sender, parts, body, permits)).await,
+    let mut response = if context.cluster.is_serving_here() {
+        dispatch(server, state, sender, parts, body, permits).await
+    } else {
+        Box::pin(forward::send(server, state, sender, parts, body, permits)).await
     };
     if must_leave {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -285,10 +286,7 @@ pub(super) async fn dispatch(
         // The only case left is the result of a change, which has a few kilobytes and must not be lost.
         permits.extend(body::reserve_response(server, bytes, &share).await);
     }
-    match permits.is_empty() {
-        true => response,
-        false => response.map(|bytes| charged(bytes, permits)),
-    }
+    if permits.is_empty() { response } else { response.map(|bytes| charged(bytes, permits)) }
 }
 
 /// Returns a refusal in the format of the request's API.

@@ -83,9 +83,10 @@ pub fn to_headers(attributes: MessageAttributes) -> Result<Vec<(String, Bytes)>,
             )));
         }
         let (data_type, value) = check_value(&name, value)?;
-        match data_type == "String" && !starts_with_any_case(&name, RESERVED_PREFIX) {
-            true => Ok((name, value)),
-            false => Ok((format!("sqs:{name}:{data_type}"), value)),
+        if data_type == "String" && !starts_with_any_case(&name, RESERVED_PREFIX) {
+            Ok((name, value))
+        } else {
+            Ok((format!("sqs:{name}:{data_type}"), value))
         }
     });
     headers.collect()

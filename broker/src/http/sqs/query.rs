@@ -74,9 +74,10 @@ impl Node {
     }
 
     fn into_value(self) -> Result<Value, QueryError> {
-        match self.fields.is_empty() {
-            true => Ok(self.text.map_or(Value::Null, Value::String)),
-            false => self.into_object().map(Value::Object),
+        if self.fields.is_empty() {
+            Ok(self.text.map_or(Value::Null, Value::String))
+        } else {
+            self.into_object().map(Value::Object)
         }
     }
 

@@ -32,9 +32,10 @@ impl Protocol {
         // curl calls any body a form unless it is told otherwise.
         let is_form =
             is("application/x-www-form-urlencoded") && !body.trim_ascii_start().starts_with(b"{");
-        match is("application/x-amz-json") || headers.contains_key(TARGET) && !is_form {
-            true => Self::Json,
-            false => Self::Query,
+        if is("application/x-amz-json") || headers.contains_key(TARGET) && !is_form {
+            Self::Json
+        } else {
+            Self::Query
         }
     }
 }

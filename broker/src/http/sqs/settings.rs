@@ -105,9 +105,10 @@ impl Settings {
     pub fn parse(attributes: QueueAttributes, is_fifo: bool) -> Result<Self, SqsError> {
         let mut settings = Self::default();
         for (name, value) in attributes.0.all("Attributes")? {
-            match name == FIFO_QUEUE || CHOICES.iter().any(|choice| name_of(choice.label) == name) {
-                true => settings.add_fifo(&name, &value, is_fifo)?,
-                false => settings.add(&name, value)?,
+            if name == FIFO_QUEUE || CHOICES.iter().any(|choice| name_of(choice.label) == name) {
+                settings.add_fifo(&name, &value, is_fifo)?
+            } else {
+                settings.add(&name, value)?
             }
         }
         // The two kinds of encryption exclude each other, so turning one on turns the other off.
@@ -259,9 +260,12 @@ pub fn report(
         let default = (label == MANAGED_SSE).then(|| "false".to_owned());
         (name_of(label), labels.get(label).cloned().or(default))
     });
-    let choices = CHOICES.into_iter().map(|choice| match choice.is_chosen(labels) {
-        true => (name_of(choice.label), choice.other),
-        false => (name_of(choice.label), choice.default),
+    let choices = CHOICES.into_iter().map(|choice| {
+        if choice.is_chosen(labels) {
+            (name_of(choice.label), choice.other)
+        } else {
+            (name_of(choice.label), choice.default)
+        }
     });
     let fifo = choices.chain([(FIFO_QUEUE, "true")]);
     let fifo = fifo.map(move |(name, value)| (name, is_fifo.then(|| value.to_owned())));

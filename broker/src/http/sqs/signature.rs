@@ -262,9 +262,10 @@ fn encode(bytes: &[u8]) -> Vec<u8> {
     let digit = |nibble: u8| b"0123456789ABCDEF"[usize::from(nibble)];
     let mut out = Vec::with_capacity(bytes.len());
     for &byte in bytes {
-        match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            true => out.push(byte),
-            false => out.extend([b'%', digit(byte >> 4), digit(byte & 15)]),
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            out.push(byte)
+        } else {
+            out.extend([b'%', digit(byte >> 4), digit(byte & 15)])
         }
     }
     out

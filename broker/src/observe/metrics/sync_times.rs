@@ -45,9 +45,10 @@ impl SyncTimes {
         }
         let mut state = self.state.lock();
         state.last = Some((took, Instant::now()));
-        (state.run_syncs, state.run_duration) = match took > SLOW {
-            true => (state.run_syncs.saturating_add(1), state.run_duration + took),
-            false => (0, Duration::ZERO),
+        (state.run_syncs, state.run_duration) = if took > SLOW {
+            (state.run_syncs.saturating_add(1), state.run_duration + took)
+        } else {
+            (0, Duration::ZERO)
         };
     }
 

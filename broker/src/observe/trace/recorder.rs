@@ -156,9 +156,10 @@ impl Recorder {
                     let is_own = ended.session.0 >> 32 == u64::from(queue.recovery_epoch());
                     return (is_own && ended.failure.is_some()).then_some(Known::Untraced);
                 };
-                let ending = match delivery.sending.delivery == ended.delivery {
-                    true => Ending::Ended(ended, entry.at),
-                    false => Ending::Lost,
+                let ending = if delivery.sending.delivery == ended.delivery {
+                    Ending::Ended(ended, entry.at)
+                } else {
+                    Ending::Lost
                 };
                 self.tracer.attempt(&delivery, &names, ending, at_ns);
                 Some(Known::Traced(delivery.context))

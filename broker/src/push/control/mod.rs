@@ -439,10 +439,7 @@ impl Controller {
             && report.ticket.accepted_before == self.accepted
             && parties().all(|party| party.recent.count_ones() <= 1)
             && !self.flakiness.is_flaky(now);
-        match suspect.blame >= BLAME_MAX || has_timed_out_alone {
-            true => Decision::Settle,
-            false => deferral,
-        }
+        if suspect.blame >= BLAME_MAX || has_timed_out_alone { Decision::Settle } else { deferral }
     }
 
     /// Adds blame to a message that has failed again although a request that started later has
@@ -517,10 +514,8 @@ impl Controller {
     /// endpoint that futile retries get.
     fn futile_gap(&self, ticket: &Ticket, now: Instant) -> Duration {
         let took = (now - ticket.started) / self.window.limit() as u32;
-        let share = match now > self.unsuspected_at + DEFERRAL_MAX {
-            true => FUTILE_SHARE_IDLE,
-            false => FUTILE_SHARE,
-        };
+        let share =
+            if now > self.unsuspected_at + DEFERRAL_MAX { FUTILE_SHARE_IDLE } else { FUTILE_SHARE };
         took.max(self.endpoint.asked.interval()).div_f64(share)
     }
 

@@ -292,9 +292,10 @@ fn a_quota_for_each_period_is_used_up() {
         let outcome = Scenario::backlog(3_000).run(|call| {
             let count = used.entry((call.at / period) as u64).or_insert(0);
             *count += 1;
-            match *count <= quota {
-                true => after(0.002, Accepted),
-                false => (Refused, 0.001, says_when.then_some(period - call.at % period)),
+            if *count <= quota {
+                after(0.002, Accepted)
+            } else {
+                (Refused, 0.001, says_when.then_some(period - call.at % period))
             }
         });
         outcome.assert_fills(f64::from(quota) / period, 2.5);
@@ -320,10 +321,8 @@ fn a_receiver_that_refuses_a_fifth_request_at_once_is_kept_busy() {
 #[test]
 fn the_pace_recovers_when_a_limit_is_lifted() {
     let mut limited = limiter(10.0, 0.0, 0.02, after(0.001, Refused));
-    let outcome = Scenario::backlog(10_000).run(|call| match call.at < 60.0 {
-        true => limited(call),
-        false => after(0.02, Accepted),
-    });
+    let outcome = Scenario::backlog(10_000)
+        .run(|call| if call.at < 60.0 { limited(call) } else { after(0.02, Accepted) });
     // The backlog takes 12 s without a limit.
     assert!(outcome.end_of(|_| true) < 85.0, "{}", outcome.end_of(|_| true));
 }
@@ -389,10 +388,8 @@ fn bad_messages_become_dead_letters_and_delay_no_others() {
         (after(60.0, Accepted), 5_000),
     ] {
         let is_bad = |offset| offset % every == 7;
-        let outcome = Scenario::backlog(5_000).run(|call| match is_bad(call.offset) {
-            true => failure,
-            false => after(0.02, Accepted),
-        });
+        let outcome = Scenario::backlog(5_000)
+            .run(|call| if is_bad(call.offset) { failure } else { after(0.02, Accepted) });
         let dead = (0..5_000).filter(|offset| is_bad(*offset)).map(|offset| (offset, ATTEMPTS));
         assert_eq!((&outcome.charged, outcome.outage_at), (&dead.collect(), None));
         assert!(outcome.end_of(|_| true) < 1.1 * healthy, "{failure:?}");
@@ -459,10 +456,8 @@ fn a_restart_of_the_receiver_costs_a_single_message_no_attempt() {
 fn a_long_outage_of_a_quiet_subscription_costs_nothing_from_its_third_message_on() {
     let mut scenario = Scenario::backlog(0);
     scenario.published = vec![0.0, 100.0, 200.0, 300.0];
-    let outcome = scenario.run(|call| match call.at < 10_000.0 {
-        true => after(0.001, Broken),
-        false => after(0.001, Accepted),
-    });
+    let outcome = scenario
+        .run(|call| if call.at < 10_000.0 { after(0.001, Broken) } else { after(0.001, Accepted) });
     assert_eq!(Vec::from_iter(outcome.charged.into_keys()), [0, 1]);
     assert_eq!(Vec::from_iter(outcome.accepted_at.into_keys()), [2, 3]);
 }
@@ -496,9 +491,8 @@ fn an_outage_costs_no_attempts_and_the_rate_returns_after_it() {
         after(0.001, Unavailable),
         after(60.0, Accepted),
     ] {
-        let outcome = Scenario::backlog(5_000).run(|call| match (1.0..600.0).contains(&call.at) {
-            true => failure,
-            false => after(0.02, Accepted),
+        let outcome = Scenario::backlog(5_000).run(|call| {
+            if (1.0..600.0).contains(&call.at) { failure } else { after(0.02, Accepted) }
         });
         assert!(outcome.charged.is_empty(), "{failure:?}");
         assert!(outcome.outage_at.is_some_and(|at| (6.0..62.0).contains(&at)), "{failure:?}");
@@ -508,9 +502,8 @@ fn an_outage_costs_no_attempts_and_the_rate_returns_after_it() {
 
 #[test]
 fn a_short_gap_is_no_outage() {
-    let outcome = Scenario::backlog(5_000).run(|call| match (1.0..4.0).contains(&call.at) {
-        true => after(0.001, Broken),
-        false => after(0.02, Accepted),
+    let outcome = Scenario::backlog(5_000).run(|call| {
+        if (1.0..4.0).contains(&call.at) { after(0.001, Broken) } else { after(0.02, Accepted) }
     });
     assert_eq!((outcome.charged.len(), outcome.outage_at), (0, None));
     assert!(outcome.end_of(|_| true) < 12.0, "{}", outcome.end_of(|_| true));

@@ -107,9 +107,10 @@ impl Window {
             return;
         }
         self.successes += 1;
-        let needed = match fitting > self.limit {
-            true => self.limit.min(SUCCESSES_PER_TRIAL),
-            false => SUCCESSES_PER_TRIAL,
+        let needed = if fitting > self.limit {
+            self.limit.min(SUCCESSES_PER_TRIAL)
+        } else {
+            SUCCESSES_PER_TRIAL
         };
         if self.successes >= needed {
             self.limit = self.concurrency.min(self.limit + 1);

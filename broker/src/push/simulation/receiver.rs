@@ -239,9 +239,10 @@ impl Receiver {
             self.capacity,
             Capacity::Rate { status: 503, .. } | Capacity::Concurrency { status: 503, .. }
         );
-        match self.dead.is_some() || hides_limit {
-            true => 4.0,
-            false => 1.0 + f64::from(!self.outages.is_empty()),
+        if self.dead.is_some() || hides_limit {
+            4.0
+        } else {
+            1.0 + f64::from(!self.outages.is_empty())
         }
     }
 
@@ -263,9 +264,10 @@ impl Running<'_> {
         let mut dice = Dice { seed: receiver.seed, rolls: self.requests << 16 };
         let outage = receiver.outages.iter().find(|(time, _)| time.contains(&at));
         let dead = receiver.dead.filter(|(servers, _)| {
-            let server = match servers.take_turns {
-                true => self.requests % servers.all,
-                false => dice.below(servers.all),
+            let server = if servers.take_turns {
+                self.requests % servers.all
+            } else {
+                dice.below(servers.all)
             };
             server < servers.dead
         });

@@ -290,9 +290,10 @@ impl ProducerTable {
             return;
         };
         let credit = credit(open.completed, pressure, window_messages);
-        let pressure = match pressure.reason.is_none() && !self.rate_wait.is_zero() {
-            true => Pressure { reason: Some(ErrorCode::Quota), retry_after: self.rate_wait },
-            false => pressure,
+        let pressure = if pressure.reason.is_none() && !self.rate_wait.is_zero() {
+            Pressure { reason: Some(ErrorCode::Quota), retry_after: self.rate_wait }
+        } else {
+            pressure
         };
         open.granted.max_messages = open.granted.max_messages.max(credit.max_messages);
         open.granted.max_bytes = open.granted.max_bytes.max(credit.max_bytes);

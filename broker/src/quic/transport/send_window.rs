@@ -145,10 +145,7 @@ impl SendWindow {
             return self.window_max;
         }
         let is_small = self.ledger.state.lock().charged + bytes <= BULK_WINDOW_BYTES_MIN / 4;
-        let in_flight_max = match is_small {
-            true => 0,
-            false => self.connection.stats().path.cwnd,
-        };
+        let in_flight_max = if is_small { 0 } else { self.connection.stats().path.cwnd };
         (BULK_WINDOW_BYTES_MIN + 2 * in_flight_max).min(self.window_max)
     }
 }

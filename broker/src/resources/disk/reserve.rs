@@ -80,10 +80,7 @@ impl ReserveKeeper {
 /// Under a quota, the remaining space may be just the released reserve. Publishes must stay refused, or they would
 /// consume it and leave nothing for settlements or a purge.
 pub(super) fn state_after_failure(error: io::ErrorKind) -> Reserve {
-    match is_full(error) {
-        true => Reserve::Refused,
-        false => Reserve::Released,
-    }
+    if is_full(error) { Reserve::Refused } else { Reserve::Released }
 }
 
 pub(crate) fn remove_reserve(directory: &Path) -> io::Result<()> {

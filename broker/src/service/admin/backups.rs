@@ -11,10 +11,11 @@ use crate::service::{Context, backup};
 use crate::shard::admin::properties::properties;
 
 properties! {
-    BeginBackup(c) => match c.with_keys {
+    BeginBackup(c) => if c.with_keys {
         // The keys stay valid after the token has expired.
-        true => action("backup.begin", &[], Unlimited).with(json!({"with_keys": true})).reads_log(),
-        false => action("backup.begin", &[], Broker(Admin)).reads_log(),
+        action("backup.begin", &[], Unlimited).with(json!({"with_keys": true})).reads_log()
+    } else {
+        action("backup.begin", &[], Broker(Admin)).reads_log()
     };
     ReadBackup(_) => query("backup.read", &[], Broker(Admin)).reads_log();
     EndBackup(_) => query("backup.end", &[], Broker(Admin));

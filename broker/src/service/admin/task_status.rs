@@ -24,10 +24,11 @@ use crate::shard::admin::properties::{Need, Properties, properties, query as una
 use crate::shard::admin::{subscriptions, topics};
 
 properties! {
-    ListTasks(c) => match c.with_points {
+    ListTasks(c) => if c.with_points {
         // With its points, a page takes as much memory as a large message.
-        true => listing("task.list", &c.topic, &c.subscription).reads_log(),
-        false => listing("task.list", &c.topic, &c.subscription),
+        listing("task.list", &c.topic, &c.subscription).reads_log()
+    } else {
+        listing("task.list", &c.topic, &c.subscription)
     };
     ListWorkers(c) => listing("task.workers", &c.topic, &c.subscription);
     ListRunning(c) => listing("task.running", &c.topic, &c.subscription);

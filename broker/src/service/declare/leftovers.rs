@@ -83,15 +83,16 @@ impl Run<'_> {
             }
             let command = format!("millpond schedule delete {schedule}");
             let is_paused = is_own && may(Action::Admin) && self.pause(&name, schedule).await;
-            let text = match is_paused {
-                true => format!(
+            let text = if is_paused {
+                format!(
                     "no running program declares it, so it is paused until one does; if it was removed from the code, \
                      delete it with `{command}`"
-                ),
-                false => format!(
+                )
+            } else {
+                format!(
                     "no running program declares it, but it still exists; if it was removed from the code, delete it \
                      with `{command}`, and cancel its waiting jobs if no worker has their task"
-                ),
+                )
             };
             let mut one = notice(NoticeKind::Leftover, &name, None, &text);
             one.command = Some(command);

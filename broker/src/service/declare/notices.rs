@@ -11,9 +11,10 @@ use crate::shard::admin::declared::values::{self, MESSAGE, PAUSED, RUNNING};
 pub(super) fn of_part(part: &Part<'_>) -> Vec<Notice> {
     let Part { name, wish, merge, .. } = part;
     let mut notices = Vec::from_iter(merge.changes.iter().map(|(setting, value)| {
-        let text = match setting == "filter" && values::shown(value) != "none" {
-            true => "; new messages that do not match it are discarded",
-            false => "",
+        let text = if setting == "filter" && values::shown(value) != "none" {
+            "; new messages that do not match it are discarded"
+        } else {
+            ""
         };
         about(part, NoticeKind::Changed, setting, text)
     }));

@@ -64,11 +64,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         let now = self.timestamper.now();
         self.queue.continue_survey(&mut survey, SURVEY_ROWS_MAX, now);
-        match survey.is_complete() {
+        if survey.is_complete() {
             // There are few enough rows to read them again just before the record is applied, which
             // makes the counts exact.
-            true => Counts::Ready(None),
-            false => Counts::Pending(Box::new(survey)),
+            Counts::Ready(None)
+        } else {
+            Counts::Pending(Box::new(survey))
         }
     }
 

@@ -71,14 +71,10 @@ impl<'q> Planner<'q> {
     pub fn create<'a>(self, create: &CreateQueue) -> Plan<'a, ()> {
         let CreateQueue { at, change, rules } = create.clone();
         let Target { topic, subscription } = at;
-        Plan::done(record(match rules == QueueRules::default() {
-            true => SqsQueueRecord::Create { topic, subscription, change },
-            false => SqsQueueRecord::CreateWithRules {
-                topic,
-                subscription,
-                change,
-                rules: Box::new(rules),
-            },
+        Plan::done(record(if rules == QueueRules::default() {
+            SqsQueueRecord::Create { topic, subscription, change }
+        } else {
+            SqsQueueRecord::CreateWithRules { topic, subscription, change, rules: Box::new(rules) }
         }))
     }
 

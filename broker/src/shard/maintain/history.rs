@@ -67,10 +67,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.history_pressure.is_forgetting && self.queue.continue_forgetting().is_some() {
             return;
         }
-        let shortage = match self.limit_reports() {
-            true => Some(Shortage::Memory),
-            false => self.forget_excess(),
-        };
+        let shortage =
+            if self.limit_reports() { Some(Shortage::Memory) } else { self.forget_excess() };
         if let Some(shortage) = shortage {
             let pressure = &mut self.history_pressure;
             pressure.last_loss = Some((clock_us, shortage));

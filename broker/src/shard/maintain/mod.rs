@@ -358,9 +358,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     }
                     Err(error) if is_disk_full(&error) => {
                         tracing::warn!(%error, "a snapshot could not be written; the next one will include its changes");
-                        self.retry_snapshot(match self.queue.are_tables_full() {
-                            true => URGENT_SNAPSHOT_RETRY_US,
-                            false => SNAPSHOT_RETRY_US,
+                        self.retry_snapshot(if self.queue.are_tables_full() {
+                            URGENT_SNAPSHOT_RETRY_US
+                        } else {
+                            SNAPSHOT_RETRY_US
                         });
                     }
                     Err(error @ SnapshotError::ChunkTooLarge { .. }) => {
@@ -432,10 +433,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         }
         maintenance.next_unlink_us = None;
-        let pace = match self.needs_space_urgently() {
-            true => Pace::AtOnce,
-            false => Pace::Step,
-        };
+        let pace = if self.needs_space_urgently() { Pace::AtOnce } else { Pace::Step };
         if let Some(work) = self.log.unlink_job(pace) {
             self.maintenance.unlink_since_us = Some(clock_us);
             out.jobs.push(WorkItem::Unlink(work));
@@ -447,9 +445,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let clock_us = self.timestamper.clock().boottime_us();
         let since_us = self.maintenance.unlink_since_us.take();
         let took_us = clock_us.saturating_sub(since_us.unwrap_or(clock_us));
-        let pause_us = match self.needs_space_urgently() {
-            true => 0,
-            false => (took_us * UNLINK_PAUSE_FACTOR).min(UNLINK_PAUSE_US_MAX),
+        let pause_us = if self.needs_space_urgently() {
+            0
+        } else {
+            (took_us * UNLINK_PAUSE_FACTOR).min(UNLINK_PAUSE_US_MAX)
         };
         self.maintenance.next_unlink_us = Some(clock_us + pause_us);
     }

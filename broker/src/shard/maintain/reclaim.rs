@@ -210,10 +210,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         // Leave the disk and the maintenance thread to other work for as long as the work item took.
         let took_us = clock_us.saturating_sub(packing.since_us);
-        let pause_us = match is_urgent {
-            true => 0,
-            false => took_us.min(SCAN_INTERVAL_US),
-        };
+        let pause_us = if is_urgent { 0 } else { took_us.min(SCAN_INTERVAL_US) };
         maintenance.next_packing_us = clock_us + pause_us;
         maintenance.next_us = maintenance.next_us.min(clock_us + pause_us);
         let outcome = match self.log.install_packed(done) {

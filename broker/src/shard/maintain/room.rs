@@ -102,10 +102,7 @@ impl Room {
     /// Notes that a snapshot has been written, or has failed.
     pub fn note_snapshot(&mut self, is_written: bool) {
         self.snapshot_sizes = None;
-        self.snapshots_left = match is_written {
-            true => self.snapshots_left.saturating_sub(1),
-            false => 0,
-        };
+        self.snapshots_left = if is_written { self.snapshots_left.saturating_sub(1) } else { 0 };
     }
 
     /// Returns the size of both generations of snapshots at the last reading.
@@ -296,9 +293,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if room.shortage.is_none() || room.renewed.is_none_or(is_overdue) {
             return 0;
         }
-        let lacking = match self.admission.disk_low {
-            true => reading.files.log_files().saturating_sub(reading.room_for_publishes()),
-            false => u64::MAX,
+        let lacking = if self.admission.disk_low {
+            reading.files.log_files().saturating_sub(reading.room_for_publishes())
+        } else {
+            u64::MAX
         };
         lacking.min(self.maintenance.snapshot_every_bytes / 8).max(WORTHWHILE_BYTES)
     }

@@ -173,9 +173,10 @@ impl Space {
         let Some((tracked, live)) = self.segments.get_mut(&sources[0]).zip(live) else {
             return self.forget(sources);
         };
-        match is_written {
-            true => (tracked.bytes, tracked.remeasure_us) = (bytes, REMEASURE_US),
-            false => tracked.remeasure_us = tracked.remeasure_us.saturating_mul(2),
+        if is_written {
+            (tracked.bytes, tracked.remeasure_us) = (bytes, REMEASURE_US)
+        } else {
+            tracked.remeasure_us = tracked.remeasure_us.saturating_mul(2)
         }
         let estimate = live.bytes();
         tracked.measured = Some(Measured { bytes, estimate });
@@ -247,9 +248,12 @@ impl Tracked {
     }
 
     fn savings(&self) -> Savings {
-        let size = |live: &Live| match self.is_corrupt && live.count() > 0 {
-            true => self.bytes,
-            false => live.shrunk_bytes(self.bytes),
+        let size = |live: &Live| {
+            if self.is_corrupt && live.count() > 0 {
+                self.bytes
+            } else {
+                live.shrunk_bytes(self.bytes)
+            }
         };
         // A measurement may have shown that the estimate is too low.
         let settled = if self.is_mergeable { self.bytes } else { size(&self.live) };

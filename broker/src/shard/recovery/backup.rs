@@ -16,10 +16,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Pins the files that restore the applied state, and returns them with the time up to which it is complete.
     pub fn capture(&mut self) -> (io::Result<CaptureJob<S>>, Timestamp) {
         // The leader may have committed later entries.
-        let time = match self.is_follower() {
-            true => self.queue.last_timestamp(),
-            false => self.now(),
-        };
+        let time = if self.is_follower() { self.queue.last_timestamp() } else { self.now() };
         // A member's log counts that member's restarts, whereas its queue counts the cluster's
         // epochs. A single broker that is restored from the backup needs the greater of the two.
         (self.log.capture(self.queue.recovery_epoch()), time)

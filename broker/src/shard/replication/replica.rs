@@ -178,9 +178,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.has_unconfirmed_responses() && !has_empty_takes {
             return;
         }
-        match self.pending.is_empty() {
-            true => self.wait_for(Proposal::Confirm, None, out),
-            false => self.propose_group(out),
+        if self.pending.is_empty() {
+            self.wait_for(Proposal::Confirm, None, out)
+        } else {
+            self.propose_group(out)
         }
     }
 
@@ -233,9 +234,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 self.push_identity(level);
             }
             for (topic, ranges) in std::mem::take(&mut self.replica_mut().reclaim_requests) {
-                match self.is_group_full_of_inputs() {
-                    true => self.replica_mut().request_reclaim((topic, ranges)),
-                    false => self.push_unawaited(&Record::LetGo { topic, ranges }),
+                if self.is_group_full_of_inputs() {
+                    self.replica_mut().request_reclaim((topic, ranges))
+                } else {
+                    self.push_unawaited(&Record::LetGo { topic, ranges })
                 }
             }
             self.log_digest_alone();
@@ -346,11 +348,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let empty_takes = std::mem::take(&mut self.takes.unconfirmed);
         let epoch = self.epoch_mut().expect("only a leader takes input");
         assert!(epoch.waiting.is_none(), "one proposal at a time");
-        let mut held = match std::mem::take(&mut epoch.has_unconfirmed_responses)
+        let mut held = if std::mem::take(&mut epoch.has_unconfirmed_responses)
             && !planted::is(Bug::ResponsesNotHeld)
         {
-            true => std::mem::take(&mut out.replies),
-            false => Vec::new(),
+            std::mem::take(&mut out.replies)
+        } else {
+            Vec::new()
         };
         held.extend(empty_takes);
         epoch.waiting = Some(Waiting { group, held });
@@ -399,11 +402,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         let is_full = count == 0;
         if std::mem::replace(&mut self.replica_mut().is_disk_full, is_full) != is_full {
-            match is_full {
-                true => tracing::warn!(
-                    "the disk is full: this member stores nothing until space is freed"
-                ),
-                false => tracing::warn!("the disk has space again: this member is catching up"),
+            if is_full {
+                tracing::warn!("the disk is full: this member stores nothing until space is freed")
+            } else {
+                tracing::warn!("the disk has space again: this member is catching up")
             }
         }
         if !is_full {
@@ -489,9 +491,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns the requests that a follower's scans for reclaimable space have produced. A leader logs its own.
     pub fn take_reclaim_requests(&mut self) -> Vec<ReclaimRequest> {
-        match self.is_leading() {
-            true => Vec::new(),
-            false => std::mem::take(&mut self.replica_mut().reclaim_requests),
+        if self.is_leading() {
+            Vec::new()
+        } else {
+            std::mem::take(&mut self.replica_mut().reclaim_requests)
         }
     }
 

@@ -197,9 +197,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let text = "the batch before this one was refused";
             return Err(WireError::new(ErrorCode::SequenceGap, text));
         }
-        match has_keys {
-            true => self.queue.admit_keyed(publish, self.timestamper.now()),
-            false => Ok(self.queue.admit(publish)),
+        if has_keys {
+            self.queue.admit_keyed(publish, self.timestamper.now())
+        } else {
+            Ok(self.queue.admit(publish))
         }
     }
 
@@ -562,9 +563,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     fn new_session(&mut self) -> SessionId {
         self.next_session += 1;
-        let epoch = match planted::is(Bug::LocalEpochInSessionId) {
-            true => self.log.recovery_epoch(),
-            false => self.queue.recovery_epoch(),
+        let epoch = if planted::is(Bug::LocalEpochInSessionId) {
+            self.log.recovery_epoch()
+        } else {
+            self.queue.recovery_epoch()
         };
         // If the log is replaced by an older copy, a recovery epoch repeats. Start the numbering at
         // the random identity, so that a client cannot mistake a new session for its old one.

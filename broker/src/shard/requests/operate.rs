@@ -26,9 +26,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let admitted = self.refuse_writes().map_or(Ok(()), Err).and_then(|()| {
             let id = topics::id(&self.queue, topic)?;
             let publish = PublishRecord::without_producer(id, count, messages);
-            let admitted = match publish.has_keys() {
-                true => self.queue.admit_keyed(publish, self.timestamper.now()),
-                false => self.queue.admit_append(publish),
+            let admitted = if publish.has_keys() {
+                self.queue.admit_keyed(publish, self.timestamper.now())
+            } else {
+                self.queue.admit_append(publish)
             };
             admitted.inspect_err(|error| {
                 let size = (count, messages.len());

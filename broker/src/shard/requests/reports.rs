@@ -31,12 +31,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         let own = reports.extract_if(.., |(of, ..)| *of == id);
         let own = own.map(|(_, lease, report)| (lease, report));
-        let shortage = match self.admission.disk_low {
-            true => ReportShortage {
+        let shortage = if self.admission.disk_low {
+            ReportShortage {
                 of_results: Some("the broker was short of disk space"),
                 of_stacks: true,
-            },
-            false => self.history_pressure.reports,
+            }
+        } else {
+            self.history_pressure.reports
         };
         if let Some(record) = self.queue.admit_reports(id, own, shortage, self.timestamper.now()) {
             self.push(&record, Origin::Own);

@@ -256,9 +256,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(in crate::shard) fn nothing_to_take(&mut self, stream: StreamId, out: &mut Outbox<S>) {
         self.end_wait(stream);
         let response = self.takes.finish(stream);
-        match self.replica.is_none() || planted::is(Bug::EmptyTakeNotHeld) {
-            true => out.replies.extend(response),
-            false => self.takes.unconfirmed.extend(response),
+        if self.replica.is_none() || planted::is(Bug::EmptyTakeNotHeld) {
+            out.replies.extend(response)
+        } else {
+            self.takes.unconfirmed.extend(response)
         }
     }
 

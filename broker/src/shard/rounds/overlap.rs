@@ -193,9 +193,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let Some(last) = self.pipeline.in_flight.back().filter(|_| self.may_overlap()) else {
             return 0;
         };
-        match self.pipeline.in_flight.len() < ENTRIES_IN_FLIGHT_MAX {
-            true => last.begun_us + self.pipeline.pacer.spacing_us(self.group_scale.lone_us()),
-            false => u64::MAX,
+        if self.pipeline.in_flight.len() < ENTRIES_IN_FLIGHT_MAX {
+            last.begun_us + self.pipeline.pacer.spacing_us(self.group_scale.lone_us())
+        } else {
+            u64::MAX
         }
     }
 

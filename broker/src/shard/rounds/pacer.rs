@@ -69,15 +69,17 @@ impl Pacer {
         if ended_us < self.paused_until_us {
             return;
         }
-        self.score = match took_us > lone_us * 3 / 2 && gap_us > lone_us * 3 / 4 {
-            true => self.score + QUEUED_SCORE,
-            false => self.score.saturating_sub(1),
+        self.score = if took_us > lone_us * 3 / 2 && gap_us > lone_us * 3 / 4 {
+            self.score + QUEUED_SCORE
+        } else {
+            self.score.saturating_sub(1)
         };
         if self.score >= SCORE_MAX {
             self.score = 0;
-            self.pause_us = match ended_us - self.paused_until_us < PAUSE_US_MAX {
-                true => (2 * self.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX),
-                false => PAUSE_US_MIN,
+            self.pause_us = if ended_us - self.paused_until_us < PAUSE_US_MAX {
+                (2 * self.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX)
+            } else {
+                PAUSE_US_MIN
             };
             self.paused_until_us = ended_us + self.pause_us;
         }

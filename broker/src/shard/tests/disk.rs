@@ -283,9 +283,10 @@ fn an_emptied_broker_accepts_publishes() {
             machine.leave_unused(unused_bytes);
             machine.wait(2);
             let topic = machine.topic();
-            match is_purge {
-                true => machine.log(&Record::TopicPurge { topic }),
-                false => machine.log(&Record::TopicDelete { topic }),
+            if is_purge {
+                machine.log(&Record::TopicPurge { topic })
+            } else {
+                machine.log(&Record::TopicDelete { topic })
             }
             if nth == 0 {
                 machine.rig.storage.restart_process();

@@ -164,15 +164,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(in crate::shard) fn clock_step_finding(&self) -> Option<Finding> {
         let step = self.watched_step();
         let step = step.filter(|step| step.is_large() || self.is_ahead())?;
-        let remedy = match self.can_undo(&step) {
-            true => {
-                "unless the broker really was off for that long, stop it, correct the machine's clock, and run \
+        let remedy = if self.can_undo(&step) {
+            "unless the broker really was off for that long, stop it, correct the machine's clock, and run \
                  `millpond log salvage DIR --undo-clock-step`"
-            }
-            false => {
-                "unless the broker really was off for that long, restore a backup from before the step; see \"The clock \
+        } else {
+            "unless the broker really was off for that long, restore a backup from before the step; see \"The clock \
                  was wrong\" in docs/operate/troubleshooting.md"
-            }
         };
         Some(Kind::ClockStepped.finding(&step.describe(), remedy))
     }
@@ -182,10 +179,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn watched_step(&self) -> Option<ClockStep> {
         let steps = self.clock_steps.after(self.clock_steps.known_until?);
         let is_watched = |step: &ClockStep| {
-            let watch_ms = match step.is_large() {
-                true => LARGE_WATCH_MS,
-                false => WATCH_MS,
-            };
+            let watch_ms = if step.is_large() { LARGE_WATCH_MS } else { WATCH_MS };
             self.timestamper.peek() < step.to.plus_ms(watch_ms) || self.is_ahead()
         };
         steps.filter(is_watched).max_by_key(ClockStep::length_ms)

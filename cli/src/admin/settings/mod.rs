@@ -34,9 +34,10 @@ pub async fn create_topic(
     settings: &TopicSettings,
 ) -> Result<TopicView, Error> {
     let TopicSettings { config, rules } = settings.clone();
-    match rules.is_empty() {
-        true => client.create_topic(name, config).await,
-        false => client.create_topic_with(name, config, rules).await,
+    if rules.is_empty() {
+        client.create_topic(name, config).await
+    } else {
+        client.create_topic_with(name, config, rules).await
     }
 }
 
@@ -50,9 +51,10 @@ pub async fn create_subscription(
     let config = settings.config.clone();
     let rules = settings.creation_rules();
     let deliveries = config.max_deliveries;
-    let view = match rules.is_empty() {
-        true => client.create_subscription(topic, name, config, start).await,
-        false => client.create_subscription_with(topic, name, config, start, rules).await,
+    let view = if rules.is_empty() {
+        client.create_subscription(topic, name, config, start).await
+    } else {
+        client.create_subscription_with(topic, name, config, start, rules).await
     }?;
     set_max_deliveries(client, view, deliveries).await
 }

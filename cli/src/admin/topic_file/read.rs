@@ -74,9 +74,10 @@ impl TopicFile {
     /// Reads the file at `path`, or standard input for `-`. Blocks.
     pub fn load(path: &Path) -> Result<Self, Failure> {
         let unreadable = |error| Failure::Read { path: path.to_owned(), error };
-        let (name, input): (_, Box<dyn Read>) = match path == Path::new("-") {
-            true => ("<stdin>".to_owned(), Box::new(io::stdin())),
-            false => (path.display().to_string(), Box::new(File::open(path).map_err(unreadable)?)),
+        let (name, input): (_, Box<dyn Read>) = if path == Path::new("-") {
+            ("<stdin>".to_owned(), Box::new(io::stdin()))
+        } else {
+            (path.display().to_string(), Box::new(File::open(path).map_err(unreadable)?))
         };
         match text_file::read(input, FILE_BYTES_MAX) {
             Ok(text) => Ok(Self::parse(name, &text)?),
@@ -307,10 +308,8 @@ impl Reader {
         for (key, value) in table {
             let line = self.line_of(key);
             let is_table = value.get_ref().is_table();
-            let name = match is_table {
-                true => key.get_ref().to_string(),
-                false => key.get_ref().replace('-', "_"),
-            };
+            let name =
+                if is_table { key.get_ref().to_string() } else { key.get_ref().replace('-', "_") };
             if let Some((first, _)) = entries.insert(name.clone(), (line, value.get_ref())) {
                 self.report(
                     line.max(first),
@@ -382,9 +381,10 @@ fn check_rules(
     SubscriptionSettings { config, rules }: &SubscriptionSettings,
 ) -> Result<(), String> {
     let needs_queue = config.dead_letter.is_some() || millpond_queue::needs_queue_mode(rules);
-    let conflict = match needs_queue && config.mode == SubscriptionMode::Stream {
-        true => Some("a stream subscription cannot have this setting; remove it, or use a queue"),
-        false => millpond_queue::rule_conflict(None, rules),
+    let conflict = if needs_queue && config.mode == SubscriptionMode::Stream {
+        Some("a stream subscription cannot have this setting; remove it, or use a queue")
+    } else {
+        millpond_queue::rule_conflict(None, rules)
     };
     conflict.map_or(Ok(()), |text| Err(text.to_owned()))
 }

@@ -82,19 +82,14 @@ pub fn value(value: &Value) -> String {
         return format!("[{}]", items.join(", "));
     }
     // JSON's strings are TOML's too, but it leaves the control characters from U+007F on as they are.
-    let escape = |c: char| match c.is_control() {
-        true => format!("\\u{:04x}", u32::from(c)),
-        false => c.to_string(),
-    };
+    let escape =
+        |c: char| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
     value.to_string().chars().map(escape).collect()
 }
 
 /// Returns the name of a topic or a schedule as a TOML key.
 pub(super) fn quoted(topic: &str) -> String {
-    match topic.contains('.') {
-        true => format!("\"{topic}\""),
-        false => topic.to_owned(),
-    }
+    if topic.contains('.') { format!("\"{topic}\"") } else { topic.to_owned() }
 }
 
 pub(super) fn table(text: &mut String, path: &str, comment: &str, entries: Entries) {

@@ -184,9 +184,10 @@ async fn execute(
             tried_to = done + all.len();
             together::create(client, all).await.map_err(failure)?;
         }
-        let made = match done < tried_to {
-            true => together::complete(client, step).await,
-            false => step.execute(client).await,
+        let made = if done < tried_to {
+            together::complete(client, step).await
+        } else {
+            step.execute(client).await
         };
         made.map_err(failure)?;
     }

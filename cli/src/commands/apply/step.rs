@@ -182,12 +182,11 @@ impl Step {
             return Some("its message will no longer be published".to_owned());
         }
         let losses = change::losses(self.request()?, self.impact.as_ref()?)?;
-        Some(match self.is_estimate {
-            true => {
-                losses
-                    + " (at most: the other changes to this topic may spare some, or finish them in another way)"
-            }
-            false => losses,
+        Some(if self.is_estimate {
+            losses
+                + " (at most: the other changes to this topic may spare some, or finish them in another way)"
+        } else {
+            losses
         })
     }
 

@@ -271,13 +271,12 @@ async fn verify(args: VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let repository = args.from.open()?;
     let meter = Meter::new(format, "verifying", size::format);
     let progress = |done, total| meter.set(done, total);
-    let verified = match args.objects_only {
-        true => repository.verify(args.backup, &progress).await?,
-        false => {
-            let scratch = args.scratch.unwrap_or_else(|| default_scratch(global.data.as_deref()));
-            let lost = lost_messages(args.accept_loss);
-            verify_backups(&repository, args.backup, &scratch, lost, &progress).await?
-        }
+    let verified = if args.objects_only {
+        repository.verify(args.backup, &progress).await?
+    } else {
+        let scratch = args.scratch.unwrap_or_else(|| default_scratch(global.data.as_deref()));
+        let lost = lost_messages(args.accept_loss);
+        verify_backups(&repository, args.backup, &scratch, lost, &progress).await?
     };
     drop(meter);
     for warning in &verified.warnings {
@@ -337,9 +336,10 @@ async fn prune(args: PruneArgs, format: Format) -> Result<(), Failure> {
     let verified = if old.is_empty() { None } else { newest_verified(&repository, format).await? };
     let meter = Meter::new(format, "pruning; backups read", |count| count.to_string());
     let progress = |done, total| meter.set(done, total);
-    let pruned = match accepts_loss {
-        true => Box::pin(repository.prune_accepting_loss(&kept, verified, &progress)).await?,
-        false => Box::pin(repository.prune(&kept, verified, &progress)).await?,
+    let pruned = if accepts_loss {
+        Box::pin(repository.prune_accepting_loss(&kept, verified, &progress)).await?
+    } else {
+        Box::pin(repository.prune(&kept, verified, &progress)).await?
     };
     drop(meter);
     if let Some(number) = pruned.spared {
@@ -382,10 +382,7 @@ fn print_pruned(pruned: Pruned, is_versioned: bool, format: Format) -> Result<()
             "dry_run": false,
         }));
     }
-    let done = match is_versioned {
-        true => "marked as deleted",
-        false => "deleted",
-    };
+    let done = if is_versioned { "marked as deleted" } else { "deleted" };
     output::line(format!(
         "{done} {} of the {} backups, and {} of data",
         pruned.removed_backups,
@@ -434,11 +431,10 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
             "note": OLD_PREFIX_NOTE,
         }));
     }
-    let keys = match base.has_keys() {
-        true => "",
-        false => {
-            "\nThe backup has no private keys, so clients need the new tls/ca.pem, and new SQS key pairs."
-        }
+    let keys = if base.has_keys() {
+        ""
+    } else {
+        "\nThe backup has no private keys, so clients need the new tls/ca.pem, and new SQS key pairs."
     };
     let data = text::shell_word(&data);
     output::line(format!(

@@ -147,10 +147,7 @@ impl Verdict {
             return Self::RangesOverlap;
         }
         let has_risen = now.min > earlier.max;
-        match has_risen == (figure == Figure::MessagesPerSecond) {
-            true => Self::Better,
-            false => Self::Worse,
-        }
+        if has_risen == (figure == Figure::MessagesPerSecond) { Self::Better } else { Self::Worse }
     }
 }
 

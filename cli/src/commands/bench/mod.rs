@@ -168,9 +168,10 @@ pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
         results: Summary::of_each(&bench, &measurements),
     };
     // The results of a finished repeat are worth printing even if the next one has failed.
-    let printed = match measurements.is_empty() {
-        true => Ok(()),
-        false => print(&report, earlier.as_ref(), global.output),
+    let printed = if measurements.is_empty() {
+        Ok(())
+    } else {
+        print(&report, earlier.as_ref(), global.output)
     };
     let clients = bench.senders.into_iter().chain([bench.publisher, bench.consumer]);
     // Each part has checked its own messages, unless it has failed or was stopped.

@@ -141,9 +141,10 @@ impl Target {
         let Ok(health) = client.check_health().await else {
             return (Self { version, build: None, members: None }, Storage::Unknown);
         };
-        let storage = match health.findings.iter().any(|one| one.code == "data_in_memory") {
-            true => Storage::Memory,
-            false => Storage::Disk,
+        let storage = if health.findings.iter().any(|one| one.code == "data_in_memory") {
+            Storage::Memory
+        } else {
+            Storage::Disk
         };
         let build = health.brokers.first().and_then(|own| own.build.clone());
         let member = |figures: BrokerFigures| Member {

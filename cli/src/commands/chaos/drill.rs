@@ -216,9 +216,8 @@ impl<'a> Drill<'a> {
                 sleep(WAIT_MAX).await;
                 is_late = true;
             });
-            checked.map_err(|error| match is_late {
-                true => format!("it takes longer than {WAIT_MAX:?}"),
-                false => error,
+            checked.map_err(|error| {
+                if is_late { format!("it takes longer than {WAIT_MAX:?}") } else { error }
             })
         };
         self.read(record).await

@@ -89,10 +89,7 @@ async fn run_rounds(
     rounds: &mut Vec<RoundResult>,
     spinner: &ProgressBar,
 ) -> Result<End, Failure> {
-    let kinds = match args.faults.is_empty() {
-        true => Fault::value_variants(),
-        false => &args.faults,
-    };
+    let kinds = if args.faults.is_empty() { Fault::value_variants() } else { &args.faults };
     let default =
         args.duration.map_or(kinds.len().min(ROUNDS_MAX as usize), |_| ROUNDS_MAX as usize);
     let count = args.rounds.map_or(default, |rounds| rounds as usize);
@@ -114,10 +111,7 @@ async fn run_rounds(
     }
     spinner.set_message("reading every message from every member");
     let end = drill.finish().await?;
-    match args.sabotage {
-        true => drill.sabotage().await,
-        false => Ok(end),
-    }
+    if args.sabotage { drill.sabotage().await } else { Ok(end) }
 }
 
 impl ChaosArgs {

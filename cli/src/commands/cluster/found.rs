@@ -143,9 +143,10 @@ async fn on_thread<T: Send + 'static>(
     let message = format!("verifying the log ({}){more}", size::format(bytes));
     let mut _spinner = None;
     if bytes > 0 && format == Format::Human {
-        match io::stderr().is_terminal() {
-            true => _spinner = Some(output::progress::spinner(format, message)),
-            false => output::note(message),
+        if io::stderr().is_terminal() {
+            _spinner = Some(output::progress::spinner(format, message))
+        } else {
+            output::note(message)
         }
     }
     let done = tokio::task::spawn_blocking(move || work(builder)).await;

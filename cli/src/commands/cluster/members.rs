@@ -199,11 +199,10 @@ pub async fn upgrade(client: &Client, confirm: ConfirmArgs, format: Format) -> R
         let levels = before.members.iter().map(|member| member.level_max);
         let previous = before.level;
         let level = levels.fold(before.level, u32::max);
-        let action = match level == previous {
-            true => {
-                format!("change nothing, because the cluster is already at feature level {level}")
-            }
-            false => format!("raise the feature level from {previous} to {level}"),
+        let action = if level == previous {
+            format!("change nothing, because the cluster is already at feature level {level}")
+        } else {
+            format!("raise the feature level from {previous} to {level}")
         };
         return output::dry_run(
             format,

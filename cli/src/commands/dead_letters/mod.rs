@@ -208,9 +208,10 @@ async fn dry_run(client: &Client, job: &BulkEdit, format: Format) -> Result<(), 
     let count = count.unwrap_or_else(|| named::count(&results, job.limit));
     selected::name_dead_letters(client, job, count.matched + count.skipped, format).await;
     bulk::print_count(&count, action, format)?;
-    match action != EditAction::Purge && results.iter().all(|one| *one == EditResult::Handled) {
-        true => Err(Failure::NothingToRedrive),
-        false => Ok(()),
+    if action != EditAction::Purge && results.iter().all(|one| *one == EditResult::Handled) {
+        Err(Failure::NothingToRedrive)
+    } else {
+        Ok(())
     }
 }
 

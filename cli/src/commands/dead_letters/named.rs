@@ -14,9 +14,10 @@ pub async fn offset_of(
     id: &str,
 ) -> Result<Offset, Failure> {
     let location = client.locate_message(id, subscription).await?;
-    let letter = match location.topic.as_deref() == Some(topic) {
-        true => client.explain(topic, subscription, location.offset).await?.dead_letter,
-        false => None,
+    let letter = if location.topic.as_deref() == Some(topic) {
+        client.explain(topic, subscription, location.offset).await?.dead_letter
+    } else {
+        None
     };
     letter.ok_or_else(|| {
         Failure::Job(format!("{topic}/{subscription} has no dead letter with the ID {id}"))

@@ -32,10 +32,7 @@ pub struct RedriveArgs {
 }
 
 pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(), Failure> {
-    let action = match args.to_topic {
-        true => EditAction::RedriveToTopic,
-        false => EditAction::Redrive,
-    };
+    let action = if args.to_topic { EditAction::RedriveToTopic } else { EditAction::Redrive };
     let mut job =
         args.selection.job(client, &args.topic, &args.subscription, action, format).await?;
     if let Some(rate) = rates::fit(client, args.rate, format).await {
@@ -49,10 +46,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
         return dry_run(client, &job, format).await;
     }
     let waits = args.wait.choice().unwrap_or(false);
-    let unhandled = match waits {
-        true => None,
-        false => warn_of_skipping(client, &job, format).await,
-    };
+    let unhandled = if waits { None } else { warn_of_skipping(client, &job, format).await };
     let mut status = start(client, &job).await?;
     let named = named::filter(&job).map_or(0, |filter| filter.offsets.len() as u64);
     if status.state != BulkActionState::Running && status.changed == 0 && named > 0 {
@@ -63,10 +57,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
     }
     bulk::print(&status, format)?;
     // Without waiting, assume that the redrive redrives everything that it counted, apart from named ones that are handled.
-    let done = match waits {
-        true => status.changed,
-        false => status.total.min(unhandled.unwrap_or(u64::MAX)),
-    };
+    let done = if waits { status.changed } else { status.total.min(unhandled.unwrap_or(u64::MAX)) };
     // The job's total omits named offsets that have another reason, but the user asked for those too.
     let total = status.total.max(job.limit.map_or(named, |_| 0));
     match status.state {

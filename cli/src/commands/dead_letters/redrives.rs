@@ -45,9 +45,10 @@ fn row(job: &RedriveStatus) -> Vec<String> {
         RedriveTarget::Topic => "topic",
     };
     // A job also ends when its subscription is deleted, or when its dead letters are removed by something else.
-    let state = match job.finished && !job.cancelled && job.done < job.total {
-        true => "ended early",
-        false => json::redrive_state(job).as_str(),
+    let state = if job.finished && !job.cancelled && job.done < job.total {
+        "ended early"
+    } else {
+        json::redrive_state(job).as_str()
     };
     vec![
         job.job.to_string(),

@@ -90,10 +90,7 @@ impl ResendArgs {
             headers.sort_by(|one, other| one.0.cmp(&other.0));
         }
         replacement.headers = (before != edited.headers).then_some(after);
-        let target = match self.to_topic {
-            true => RedriveTarget::Topic,
-            false => RedriveTarget::Subscription,
-        };
+        let target = if self.to_topic { RedriveTarget::Topic } else { RedriveTarget::Subscription };
         if self.preview.dry_run {
             // A replacement that is too large for a call is refused here, as the client does for a real one.
             replacement.check().map_err(Error::Rejected)?;
@@ -273,9 +270,7 @@ fn has_same_history(exported: &ExportedFrom, letter: &DeadLetter) -> bool {
 }
 
 fn open(path: &std::path::Path, framing: Framing) -> Result<Input, Failure> {
-    let source = match path.as_os_str() == "-" {
-        true => Source::Stdin,
-        false => Source::File(path.to_owned()),
-    };
+    let source =
+        if path.as_os_str() == "-" { Source::Stdin } else { Source::File(path.to_owned()) };
     Input::open(source, framing, Message::default())
 }

@@ -205,10 +205,7 @@ async fn page(
 }
 
 fn no_matches(selection: &Selection) -> &'static str {
-    match *selection == Selection::all() {
-        true => "no dead letters",
-        false => "no dead letters match",
-    }
+    if *selection == Selection::all() { "no dead letters" } else { "no dead letters match" }
 }
 
 fn group_row(group: &DeadLetterGroup) -> Vec<String> {

@@ -59,9 +59,10 @@ pub struct DemoArgs {
 /// Starts the demo, prints how to reach it, and runs until a stop signal.
 pub async fn run(args: &DemoArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
-    match args.cluster {
-        true => Box::pin(on_cluster(args, global, &mut signals)).await,
-        false => Box::pin(on_one_broker(args, global, &mut signals)).await,
+    if args.cluster {
+        Box::pin(on_cluster(args, global, &mut signals)).await
+    } else {
+        Box::pin(on_one_broker(args, global, &mut signals)).await
     }
 }
 

@@ -75,10 +75,7 @@ async fn diagnose(args: &DoctorArgs, global: &GlobalArgs) -> Result<Diagnosis, F
         report.findings.push(Finding::new("udp_unchecked", Severity::Notice, problem, remedy));
     }
     // A released script may gate a deployment on the exit code, and that deployment may be the cure for a failing task.
-    let severity = match args.strict {
-        true => Severity::Warning,
-        false => Severity::Notice,
-    };
+    let severity = if args.strict { Severity::Warning } else { Severity::Notice };
     if let Some(list) = &of_queues {
         report.findings.extend(queues::findings(list, severity));
     }

@@ -19,10 +19,7 @@ pub(super) fn findings(list: &ProblemList, severity: Severity) -> Vec<Finding> {
         if found.iter().filter(|one| one.code == code).count() == ALIKE_MAX {
             continue;
         }
-        let severity = match NOTICES.contains(&code) {
-            true => Severity::Notice,
-            false => severity,
-        };
+        let severity = if NOTICES.contains(&code) { Severity::Notice } else { severity };
         found.push(Finding::new(
             code,
             severity,

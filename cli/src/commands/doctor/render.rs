@@ -111,8 +111,9 @@ fn paragraph(finding: &Finding) -> String {
     let severity = finding.severity.as_str();
     let code = &finding.code;
     let heading = format!("{severity} ({code}): {}", finding.problem);
-    match finding.remedy.is_empty() {
-        true => heading,
-        false => format!("{heading}\n  remedy: {}", finding.remedy),
+    if finding.remedy.is_empty() {
+        heading
+    } else {
+        format!("{heading}\n  remedy: {}", finding.remedy)
     }
 }

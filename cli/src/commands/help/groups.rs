@@ -29,10 +29,7 @@ pub fn sorted(root: Command) -> Command {
 /// directly. So a heading has three spaces, and the line before it has two.
 #[must_use]
 pub fn with_headings(root: Command, is_long: bool) -> Command {
-    let help = match is_long {
-        true => root.clone().render_long_help(),
-        false => root.clone().render_help(),
-    };
+    let help = if is_long { root.clone().render_long_help() } else { root.clone().render_help() };
     let plain = help.to_string();
     let styled = help.ansi().to_string();
     let style = *root.get_styles().get_header();

@@ -86,10 +86,7 @@ impl LineWithId {
     /// Looks the ID up, and runs the command.
     pub async fn run(&self, client: &Client, format: Format) -> Result<(), Failure> {
         let job = LocatedJob::find(client, self.id).await?;
-        let offset = match self.is_for_dead_letter {
-            true => job.dead_letter()?,
-            false => job.offset,
-        };
+        let offset = if self.is_for_dead_letter { job.dead_letter()? } else { job.offset };
         let parsed = parse(self.at(&job.topic, &job.subscription, offset));
         match parsed.map_err(|error| Failure::Conflict(error.to_string()))?.command {
             Command::Request(RequestCommand::Message(command)) => {

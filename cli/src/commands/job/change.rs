@@ -123,9 +123,10 @@ pub async fn edit(
     let name = Some(&*job.subscription);
     let offsets = [job.offset];
     let action = edit.action;
-    let results = match preview.dry_run {
-        true => client.preview_edit(topic, name, edit, &offsets).await?,
-        false => client.edit_messages(topic, name, edit, &offsets).await?,
+    let results = if preview.dry_run {
+        client.preview_edit(topic, name, edit, &offsets).await?
+    } else {
+        client.edit_messages(topic, name, edit, &offsets).await?
     };
     match results.first().map_or(EditResult::Unknown, |one| one.result) {
         EditResult::Changed => report(job, action, preview, format),

@@ -89,10 +89,7 @@ pub fn has_dead(job: &LocatedJob) -> bool {
 pub fn waiting_advice(job: &LocatedJob) -> String {
     let counts = job.explanation.parts.as_ref();
     let shown = counts.map(|it| format!(" ({it})")).unwrap_or_default();
-    let state = match counts.is_some_and(|it| it.failed() > 0) {
-        true => "failed",
-        false => "unfinished",
-    };
+    let state = if counts.is_some_and(|it| it.failed() > 0) { "failed" } else { "unfinished" };
     format!(
         " until its parts have ended{shown}, and nothing starts it earlier; see `millpond job parts {} --state {state}`",
         job.id

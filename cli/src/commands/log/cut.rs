@@ -44,16 +44,17 @@ pub fn accept(dir: &Path, at: CutAt, format: Format) -> Result<(), Failure> {
     }
     output::line(format!("cut {}", summary(&cut)))?;
     print_losses(&cut)?;
-    let next = match cut.is_member {
-        true => format!(
+    let next = if cut.is_member {
+        format!(
             "Never start the other members again. Found a new cluster on this one:\n  \
              millpond cluster recover --data {} --accept-loss",
             text::shell_word(dir)
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "Receipts from before the cut are refused.\n{OLD_PREFIX_NOTE}\n\
                   Push subscriptions are paused until `millpond subscription resume`."
-        ),
+        )
     };
     let saved = dir.join(&cut.saved_in);
     output::line(format!(

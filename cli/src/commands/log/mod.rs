@@ -116,10 +116,8 @@ fn open(dir: &Path) -> Result<DirStorage, Failure> {
 fn inspect(dir: &Path) -> Result<(VerifyReport, Owner), Failure> {
     let storage = open(dir)?;
     let report = millpond_wal::verify(&storage)?;
-    let owner = match millpond_wal::is_replica(&storage)? {
-        true => Owner::Member,
-        false => Owner::SingleBroker,
-    };
+    let owner =
+        if millpond_wal::is_replica(&storage)? { Owner::Member } else { Owner::SingleBroker };
     Ok((report, owner))
 }
 
@@ -270,9 +268,10 @@ fn list_losses(dir: &Path, format: Format) -> Result<(), Failure> {
 fn dry_run(dir: &Path, format: Format) -> Result<(), Failure> {
     let lost = millpond_wal::salvage_preview(&open(dir)?)?;
     let ranges: Vec<String> = lost.iter().map(ToString::to_string).collect();
-    let action = match lost.is_empty() {
-        true => "change nothing, because there is nothing to salvage".to_owned(),
-        false => format!("accept the loss of entries {}", ranges.join(", ")),
+    let action = if lost.is_empty() {
+        "change nothing, because there is nothing to salvage".to_owned()
+    } else {
+        format!("accept the loss of entries {}", ranges.join(", "))
     };
     let losses: Value = lost.iter().map(range_json).collect();
     output::dry_run(format, &action, json!({"accepted": false, "losses": losses}))

@@ -105,9 +105,10 @@ async fn by_offset(
 ) -> Result<(), Failure> {
     let action = edit.action;
     let offsets: Vec<_> = offsets.iter().copied().map(Offset).collect();
-    let results = match is_dry_run {
-        true => client.preview_edit(topic, subscription, edit.clone(), &offsets).await?,
-        false => client.edit_messages(topic, subscription, edit.clone(), &offsets).await?,
+    let results = if is_dry_run {
+        client.preview_edit(topic, subscription, edit.clone(), &offsets).await?
+    } else {
+        client.edit_messages(topic, subscription, edit.clone(), &offsets).await?
     };
     let with = |wanted| {
         let results = results.iter().filter(|one| one.result == wanted);

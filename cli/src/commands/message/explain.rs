@@ -95,9 +95,10 @@ fn group_fields(explanation: &Explanation) -> Vec<(&'static str, String)> {
         let list = |id| format!("; see `millpond job parts {id}`");
         let list = explanation.id.as_ref().map(list).unwrap_or_default();
         fields.push(("parts", format!("{counts}{list}")));
-        let rule = match counts.partial {
-            true => "; it runs even if parts have failed, or are unfinished by then",
-            false => "",
+        let rule = if counts.partial {
+            "; it runs even if parts have failed, or are unfinished by then"
+        } else {
+            ""
         };
         fields.push(("deadline", format!("{}{rule}", timestamp::short(counts.deadline))));
     }

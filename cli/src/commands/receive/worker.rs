@@ -271,9 +271,10 @@ impl Worker<'_> {
             CommandOutcome::Failure { exit, reason } if !self.is_stop_signal(exit).await => {
                 let code = exit.code();
                 let text = reason.clone();
-                let receipt = match self.rejects(exit) {
-                    true => delivery.reject(Reject::new(text).code(code)),
-                    false => delivery.nack(Nack::new(text).code(code)),
+                let receipt = if self.rejects(exit) {
+                    delivery.reject(Reject::new(text).code(code))
+                } else {
+                    delivery.nack(Nack::new(text).code(code))
                 };
                 let settled = self.args.await_settlement(receipt, is_last).await;
                 let status = match settled {

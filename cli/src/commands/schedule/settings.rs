@@ -72,9 +72,10 @@ impl SettingsArgs {
 }
 
 async fn read_payload(path: &Path) -> std::io::Result<Bytes> {
-    let input: Box<dyn AsyncRead + Unpin + Send> = match path == Path::new("-") {
-        true => Box::new(tokio::io::stdin()),
-        false => Box::new(tokio::fs::File::open(path).await?),
+    let input: Box<dyn AsyncRead + Unpin + Send> = if path == Path::new("-") {
+        Box::new(tokio::io::stdin())
+    } else {
+        Box::new(tokio::fs::File::open(path).await?)
     };
     let mut payload = Vec::new();
     let mut input = input.take(SCHEDULE_MESSAGE_BYTES_MAX as u64 + 1);

@@ -427,13 +427,14 @@ impl SendState {
         loop {
             let full = self.pending.len() >= PENDING_MAX;
             let ack = oldest_ack(&mut self.pending);
-            let ack = match full {
-                true => tokio::select! {
+            let ack = if full {
+                tokio::select! {
                     biased;
                     stop = signals.requested() => return Err(Failure::Stopped(stop)),
                     ack = ack => Some(ack),
-                },
-                false => ack.now_or_never(),
+                }
+            } else {
+                ack.now_or_never()
             };
             let Some(ack) = ack else {
                 return Ok(());

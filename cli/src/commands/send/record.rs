@@ -95,10 +95,7 @@ fn refuse_unknown(object: &Object) -> Result<(), InputError> {
     let quoted =
         unknown.map(|(name, _)| format!("{:?}", text::short(name.as_bytes(), NAME_CHARS_MAX)));
     let names: Vec<_> = quoted.take(UNKNOWN_NAMED_MAX).collect();
-    match names.is_empty() {
-        true => Ok(()),
-        false => Err(InputError::UnknownFields(names.join(" or "))),
-    }
+    if names.is_empty() { Ok(()) } else { Err(InputError::UnknownFields(names.join(" or "))) }
 }
 
 /// Applies the fields `priority`, `max_attempts`, `backoff_initial`, `idempotency_key` and `unique`.
@@ -141,10 +138,7 @@ fn take_coalescing(object: &mut Object) -> Result<CoalesceArgs, InputError> {
 }
 
 pub fn with_key(message: Message, key: &[u8], is_unique: bool) -> Message {
-    match is_unique {
-        true => message.with_unique_key(key),
-        false => message.with_idempotency_key(key),
-    }
+    if is_unique { message.with_unique_key(key) } else { message.with_idempotency_key(key) }
 }
 
 fn exported_from(object: &Object) -> Option<ExportedFrom> {

@@ -41,19 +41,17 @@ pub async fn run(args: &KeysArgs, client: &Client, format: Format) -> Result<(),
     let spinner = progress::spinner(format, "reading keys");
     while let Some(from) = next.filter(|_| left > 0) {
         let rows = left.min(PAGE_ROWS_MAX.into()) as u32;
-        let page = match args.blocked {
-            true => client.blocked_keys(topic, name, from, rows).await?,
-            false => client.keys(topic, name, from, rows).await?,
+        let page = if args.blocked {
+            client.blocked_keys(topic, name, from, rows).await?
+        } else {
+            client.keys(topic, name, from, rows).await?
         };
         spinner.suspend(|| pages.print(&page.keys, Key::from, row))?;
         next = page.next;
         left = left.saturating_sub(page.keys.len() as u64);
     }
     drop(spinner);
-    pages.finish(match args.blocked {
-        true => "no blocked keys",
-        false => "no keys with unfinished messages",
-    })
+    pages.finish(if args.blocked { "no blocked keys" } else { "no keys with unfinished messages" })
 }
 
 const COLUMNS: [Column; 7] = [

@@ -73,9 +73,10 @@ pub async fn run(client: &Client, args: &JobsArgs, format: Format) -> Result<(),
     // The rows that came before a failure are printed too.
     pages.print(&jobs, |job| object(&task, job), row)?;
     result?;
-    pages.finish(match states.iter().any(|state| state.is_in_history()) {
-        true => "no jobs match; finished ones are kept only for their queue's history",
-        false => "no jobs match",
+    pages.finish(if states.iter().any(|state| state.is_in_history()) {
+        "no jobs match; finished ones are kept only for their queue's history"
+    } else {
+        "no jobs match"
     })
 }
 

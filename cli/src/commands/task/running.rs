@@ -195,10 +195,7 @@ const LOST_COLUMNS: [Column; 6] = [
 
 fn lost_row(worker: &WorkerStatus, now: Timestamp) -> Vec<String> {
     let known = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
-    let state = match worker.draining {
-        true => "lost while draining",
-        false => "lost",
-    };
+    let state = if worker.draining { "lost while draining" } else { "lost" };
     vec![
         worker.name.clone(),
         state.to_owned(),

@@ -146,9 +146,10 @@ impl Member {
     pub fn wait_for_http(&self, path: &str, expected: &str) {
         wait::until(WAIT_MAX, || {
             let response = self.http_get(path);
-            match response.contains(expected) {
-                true => Ok(()),
-                false => Err(format!("{}{path} stays {response}", self.http)),
+            if response.contains(expected) {
+                Ok(())
+            } else {
+                Err(format!("{}{path} stays {response}", self.http))
             }
         });
     }

@@ -20,9 +20,8 @@ fn logged(members: &[Member], text: &str) -> usize {
 }
 
 fn wait_for_more(members: &[Member], text: &str, count: usize) {
-    wait::until(WAIT_MAX, || match logged(members, text) > count {
-        true => Ok(()),
-        false => Err(format!("no member logs {text:?}")),
+    wait::until(WAIT_MAX, || {
+        if logged(members, text) > count { Ok(()) } else { Err(format!("no member logs {text:?}")) }
     });
 }
 

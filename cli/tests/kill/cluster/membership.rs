@@ -168,9 +168,10 @@ fn a_member_on_an_old_copy_of_its_directory_stops_and_nothing_is_lost() {
             }
             has_exited => Ok(has_exited),
         });
-        match has_stopped {
-            true => Ok((index, cluster.members[index].wait_for_failure())),
-            false => Err("there was an election in every attempt".to_owned()),
+        if has_stopped {
+            Ok((index, cluster.members[index].wait_for_failure()))
+        } else {
+            Err("there was an election in every attempt".to_owned())
         }
     });
     let (index, error) = restored;

@@ -123,10 +123,7 @@ fn a_leader_with_a_slow_disk_hands_over_and_is_not_chosen_again() {
         let was_candidate = cluster.leader() != slow;
         let next = cluster.server.run("cluster transfer --output json");
         let is_other = next.code == 0 && text(&next.json()["leader"]) != member.address;
-        avoided = match was_candidate && is_other {
-            true => avoided + 1,
-            false => 0,
-        };
+        avoided = if was_candidate && is_other { avoided + 1 } else { 0 };
         (avoided == 2).then_some(()).ok_or(format!("{next:?}"))
     });
 }

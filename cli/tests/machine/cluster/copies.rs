@@ -35,9 +35,12 @@ fn a_member_that_is_behind_waits_for_space_for_its_copy() {
     publish(&cluster, "bulk", LOG_BYTES);
     for (later, before) in later.iter_mut().zip(before) {
         later.retain(|path| !before.contains(path));
-        wait::until(WAIT_MAX, || match later.iter().all(|path| path.exists()) {
-            true => Err(format!("none of {later:?} is reclaimed")),
-            false => Ok(()),
+        wait::until(WAIT_MAX, || {
+            if later.iter().all(|path| path.exists()) {
+                Err(format!("none of {later:?} is reclaimed"))
+            } else {
+                Ok(())
+            }
         });
     }
     start_without_space(&mut cluster);

@@ -67,10 +67,7 @@ fn a_cluster_loses_and_duplicates_nothing_acknowledged_under_any_fault() {
     let mut counts = BTreeMap::<&str, u64>::new();
     let chosen = chosen_faults();
     let is_of_hosts = |(name, _): &Fault| HOST_FAULTS.iter().any(|(other, _)| other == name);
-    let hosting = match chosen.iter().any(is_of_hosts) {
-        true => Hosting::Separate,
-        false => Hosting::Shared,
-    };
+    let hosting = if chosen.iter().any(is_of_hosts) { Hosting::Separate } else { Hosting::Shared };
     repeat(1, |seed| {
         log(&format!("cluster with seed {seed}"));
         let mut cluster = Cluster::empty(CATCH_UP_BYTES[seed as usize % 2], hosting);

@@ -354,9 +354,10 @@ pub fn json_of(command: &mut Command) -> Result<Value, String> {
     let output = command.output().expect("the command");
     let out = String::from_utf8_lossy(&output.stdout);
     let error = String::from_utf8_lossy(&output.stderr);
-    match output.status.success() {
-        true => Ok(serde_json::from_str(&out).expect("JSON")),
-        false => Err(format!("{command:?}: {}: {out}{error}", output.status)),
+    if output.status.success() {
+        Ok(serde_json::from_str(&out).expect("JSON"))
+    } else {
+        Err(format!("{command:?}: {}: {out}{error}", output.status))
     }
 }
 

@@ -85,9 +85,10 @@ fn explains(cluster: &Cluster, number: usize, log_from: usize) -> Result<(), Str
     }
     let is_warning = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
     let log = cluster.log_of(number);
-    match log[log_from..].lines().filter(is_warning).any(names_the_cause) {
-        true => Ok(()),
-        false => Err("its log has no warning of that".to_owned()),
+    if log[log_from..].lines().filter(is_warning).any(names_the_cause) {
+        Ok(())
+    } else {
+        Err("its log has no warning of that".to_owned())
     }
 }
 

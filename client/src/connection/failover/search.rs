@@ -324,9 +324,10 @@ impl<'a> Search<'a> {
             "cannot connect to the cluster's leader"
         } else if let Some(text) = self.refusal_starting(TOKEN_REFUSED_PREFIX) {
             // A follower has had the whole connect timeout to apply a new token. On a reconnect it has not.
-            return match is_first {
-                true => Error::Rejected(WireError::new(ErrorCode::Unauthorized, text)),
-                false => Error::Connect(text),
+            return if is_first {
+                Error::Rejected(WireError::new(ErrorCode::Unauthorized, text))
+            } else {
+                Error::Connect(text)
             };
         } else if is_responding {
             "the cluster has no leader, or no majority of its members is running"
@@ -388,9 +389,10 @@ impl<'a> Candidate<'a> {
     fn due(&self, wait_max: Duration) -> Instant {
         let keeps_wait =
             self.refusal().is_some() || matches!(self.miss, None | Some(Miss::Stale { .. }));
-        match keeps_wait {
-            true => self.idle_since + self.wait,
-            false => self.idle_since + self.wait.min(wait_max),
+        if keeps_wait {
+            self.idle_since + self.wait
+        } else {
+            self.idle_since + self.wait.min(wait_max)
         }
     }
 

@@ -170,9 +170,10 @@ impl SessionState {
     /// would count as a delivery, so the buffer stays until the broker recalls it.
     pub(super) fn stall_needs_new_streams(&self, is_job_session: bool) -> bool {
         self.worker.is_stalled()
-            && match self.buffer.is_empty() {
-                true => self.received < self.granted.max_messages,
-                false => is_job_session,
+            && if self.buffer.is_empty() {
+                self.received < self.granted.max_messages
+            } else {
+                is_job_session
             }
     }
 }

@@ -35,16 +35,15 @@ impl FailureLog {
                 )
             }
             Outcome::Nack(nack) if tracing::enabled!(Level::ERROR) => {
-                match self.is_last_attempt(source, message, nack).await {
-                    true => {
-                        let id = missing_id(source, message).await;
-                        tracing::error!(
-                            id = id.as_deref(),
-                            error = nack.reason,
-                            "a handler failed on its last attempt"
-                        )
-                    }
-                    false => tracing::warn!(error = nack.reason, "a handler failed"),
+                if self.is_last_attempt(source, message, nack).await {
+                    let id = missing_id(source, message).await;
+                    tracing::error!(
+                        id = id.as_deref(),
+                        error = nack.reason,
+                        "a handler failed on its last attempt"
+                    )
+                } else {
+                    tracing::warn!(error = nack.reason, "a handler failed")
                 }
             }
             _ => {}

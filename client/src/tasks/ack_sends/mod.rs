@@ -156,9 +156,10 @@ impl AckSends {
     /// Puts the stored jobs of a name into the order, because the attempt has read it or has skipped its step.
     pub fn reach(&mut self, name: &str, scope: &Scope) {
         for id in std::mem::take(&mut self.waiting) {
-            match self.all[id].owner_name() == Some(name) {
-                true => self.append(id, scope.clone()),
-                false => self.waiting.push(id),
+            if self.all[id].owner_name() == Some(name) {
+                self.append(id, scope.clone())
+            } else {
+                self.waiting.push(id)
             }
         }
     }

@@ -60,9 +60,10 @@ impl Serializer for Finite {
     }
 
     fn serialize_f64(self, number: f64) -> Checked {
-        match number.is_finite() {
-            true => Ok(()),
-            false => Err(Error::custom(format!("JSON has no number {number}"))),
+        if number.is_finite() {
+            Ok(())
+        } else {
+            Err(Error::custom(format!("JSON has no number {number}")))
         }
     }
 

@@ -55,9 +55,10 @@ pub(super) fn decode_arguments<T: Task>(payload: &[u8]) -> Result<T, String> {
         other => {
             // Serde also reads a struct from an array, whose items could then land in the wrong fields.
             let value = unknown::decode_whole(other)?;
-            match encode(&value)?.starts_with('{') && other.starts_with(b"[") {
-                true => Err("they must be a JSON object".to_owned()),
-                false => Ok(value),
+            if encode(&value)?.starts_with('{') && other.starts_with(b"[") {
+                Err("they must be a JSON object".to_owned())
+            } else {
+                Ok(value)
             }
         }
     }

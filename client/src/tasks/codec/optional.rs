@@ -107,9 +107,10 @@ fn copy(json: &str, is_dropped: &mut impl FnMut(&str) -> bool, depth: usize, out
     let mut members = members(json);
     let start = out.len();
     while let Some(first) = members.next() {
-        let (name, value) = match is_object {
-            true => (Some(first), members.next().unwrap_or_default()),
-            false => (None, first),
+        let (name, value) = if is_object {
+            (Some(first), members.next().unwrap_or_default())
+        } else {
+            (None, first)
         };
         if value == NULL && name.is_some_and(|name| is_dropped(&name[1..name.len() - 1])) {
             continue;

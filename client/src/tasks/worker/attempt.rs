@@ -76,9 +76,10 @@ impl Router {
 
     pub async fn run(self: Arc<Self>, job: Job) -> Outcome {
         let Some(name) = job.task() else {
-            return Outcome::Reject(Reject::undecodable(match job.is_damaged() {
-                true => "the stored message is corrupt".to_owned(),
-                false => format!("the header {TASK_HEADER} is missing"),
+            return Outcome::Reject(Reject::undecodable(if job.is_damaged() {
+                "the stored message is corrupt".to_owned()
+            } else {
+                format!("the header {TASK_HEADER} is missing")
             }));
         };
         let Some((&name, handler)) = self.handlers.get_key_value(name) else {

@@ -296,10 +296,8 @@ impl Registration {
 
     /// Sends a heartbeat. It has the tasks unless the broker knows them.
     async fn beat(&self, series: &mut Series) -> Result<(), Error> {
-        let request = match series.is_complete {
-            true => self.heartbeat(self.addresses()),
-            false => self.registration(),
-        };
+        let request =
+            if series.is_complete { self.heartbeat(self.addresses()) } else { self.registration() };
         let reply = calls::register(&self.client.inner.shared, request).await?;
         let reply: Registered = calls::parse(&reply)?;
         let is_known = reply.subscriptions.iter().all(|it| it.registered);

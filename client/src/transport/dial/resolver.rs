@@ -87,9 +87,10 @@ impl Resolver {
         let _ = timeout(limit, changes.wait_for(|state| !state.in_flight)).await;
 
         let state = self.state.borrow();
-        let cause = match state.in_flight {
-            true => Some(format!("no name server responded within {limit:?}")),
-            false => state.failure.clone(),
+        let cause = if state.in_flight {
+            Some(format!("no name server responded within {limit:?}"))
+        } else {
+            state.failure.clone()
         };
         let failure = cause.map(|cause| {
             Error::Connect(format!(

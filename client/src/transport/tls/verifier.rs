@@ -115,10 +115,8 @@ impl Verifier {
     fn wrong_name(&self, name: &ServerName<'_>, presented: &[String]) -> String {
         let name = name.to_str();
         let host = &self.host;
-        let wanted = match name == *host {
-            true => format!("{name:?}"),
-            false => format!("{name:?} or {host:?}"),
-        };
+        let wanted =
+            if name == *host { format!("{name:?}") } else { format!("{name:?} or {host:?}") };
         if presented.is_empty() {
             let kind = if host.parse::<IpAddr>().is_ok() { "IP" } else { "DNS" };
             return format!(

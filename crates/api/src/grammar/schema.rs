@@ -43,9 +43,10 @@ impl Kind {
 }
 
 pub(crate) fn number(min: u64, max: u64) -> Json {
-    match max < FLOAT_EXACT_END {
-        true => json!({"type": "integer", "minimum": min, "maximum": max}),
-        false => json!({"type": "integer", "minimum": min}),
+    if max < FLOAT_EXACT_END {
+        json!({"type": "integer", "minimum": min, "maximum": max})
+    } else {
+        json!({"type": "integer", "minimum": min})
     }
 }
 

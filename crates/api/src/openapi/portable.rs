@@ -90,9 +90,12 @@ fn size_integer(schema: &mut Map<String, Value>) {
         return;
     }
     // The generator ignores the format beside a list of types.
-    let form = |name: Value| match name == "integer" {
-        true => json!({"type": name, "format": "int64"}),
-        false => json!({"type": name}),
+    let form = |name: Value| {
+        if name == "integer" {
+            json!({"type": name, "format": "int64"})
+        } else {
+            json!({"type": name})
+        }
     };
     schema.remove("type");
     schema.insert("anyOf".to_owned(), types.into_iter().map(form).collect());

@@ -247,9 +247,10 @@ impl<K: Property> Property for Quotable<K> {
 
 impl Property for Conditions {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
-        let schema = match object.is_query {
-            true => Basic::Filter.stored_schema(),
-            false => Basic::Filter.written_schema(),
+        let schema = if object.is_query {
+            Basic::Filter.stored_schema()
+        } else {
+            Basic::Filter.written_schema()
         };
         let keywords = json!({"maxItems": FILTER_CONDITIONS_MAX, "examples": null});
         object.add(name, about, with(schema, keywords));
@@ -264,9 +265,10 @@ impl<T: Described> Property for Inline<T> {
 
 impl<T: Named> Property for OneOf<T> {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
-        let schema = match self.0 == T::VARIANTS {
-            true => object.generator.subschema_for::<Word<T>>().to_value(),
-            false => choice(self.0.iter().map(|variant| variant.name())),
+        let schema = if self.0 == T::VARIANTS {
+            object.generator.subschema_for::<Word<T>>().to_value()
+        } else {
+            choice(self.0.iter().map(|variant| variant.name()))
         };
         object.add(name, about, schema);
     }

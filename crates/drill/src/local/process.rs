@@ -152,10 +152,7 @@ impl Process {
 
     /// Sends a signal. Fails if its exit has been seen already.
     pub fn signal(&self, which: Signal) -> io::Result<()> {
-        match self.is_reaped {
-            true => Err(Errno::SRCH.into()),
-            false => signal(self.id(), which),
-        }
+        if self.is_reaped { Err(Errno::SRCH.into()) } else { signal(self.id(), which) }
     }
 
     pub fn id(&self) -> u32 {

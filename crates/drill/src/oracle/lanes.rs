@@ -100,11 +100,12 @@ impl Lanes {
                     .filter(|offset| *offset < self.new_from || self.after.get(*offset).is_some())
                     .collect();
                 offsets.iter().for_each(|offset| self.add_new(*offset));
-                match take.is_visibility {
-                    true => self.check_deliveries(now, rules, &offsets, violations),
-                    false => offsets
+                if take.is_visibility {
+                    self.check_deliveries(now, rules, &offsets, violations)
+                } else {
+                    offsets
                         .chunks(1)
-                        .for_each(|one| self.check_deliveries(now, rules, one, violations)),
+                        .for_each(|one| self.check_deliveries(now, rules, one, violations))
                 }
             }
             _ => {}
@@ -243,9 +244,10 @@ impl Lanes {
         let is_ready = |message: &&LaneMessage| {
             !message.has_due_time && !message.is_set_apart && before.is_free(rules, message)
         };
-        let leases = match orders(rules, new.label.key) {
-            true => 0,
-            false => before.count(new.label.key, LaneState::Leased),
+        let leases = if orders(rules, new.label.key) {
+            0
+        } else {
+            before.count(new.label.key, LaneState::Leased)
         };
         for rival in before.0.iter().filter(is_ready).filter(|rival| is_untouched(rival)) {
             // Any message of its key that has changed may have been leased first.
@@ -253,9 +255,10 @@ impl Lanes {
             let rival_leases = of_key
                 .filter(|other| other.state == LaneState::Leased || !is_untouched(other))
                 .count();
-            let goes_first = match rival.label.priority == new.label.priority {
-                true => rival.label.key != new.label.key && rival_leases < leases,
-                false => rival.label.priority > new.label.priority,
+            let goes_first = if rival.label.priority == new.label.priority {
+                rival.label.key != new.label.key && rival_leases < leases
+            } else {
+                rival.label.priority > new.label.priority
             };
             let is_passed = goes_first && is_in_limit(rules, rival_leases + 1);
             violations.check(!is_passed || new.is_set_apart, I24, || {

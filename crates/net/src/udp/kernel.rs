@@ -35,10 +35,7 @@ impl AsyncUdpSocket for KernelSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         // On some other systems, quinn reads one datagram at a time however much room there is.
-        let room = match cfg!(target_os = "linux") {
-            true => buffers.len().min(BATCH_SIZE),
-            false => 1,
-        };
+        let room = if cfg!(target_os = "linux") { buffers.len().min(BATCH_SIZE) } else { 1 };
         loop {
             ready!(self.io.poll_recv_ready(context))?;
             // A read that leaves room has emptied the socket. `WouldBlock` makes Tokio wait for the next datagram, unless one
@@ -46,10 +43,7 @@ impl AsyncUdpSocket for KernelSocket {
             let mut count = 0;
             let _ = self.io.try_io(Interest::READABLE, || {
                 count = self.state.recv((&self.io).into(), buffers, meta)?;
-                match count < room {
-                    true => Err(io::ErrorKind::WouldBlock.into()),
-                    false => Ok(()),
-                }
+                if count < room { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
             });
             if count > 0 {
                 return Poll::Ready(Ok(count));

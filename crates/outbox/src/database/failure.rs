@@ -80,9 +80,10 @@ fn classify(error: &tokio_postgres::Error, address: String, cause: String) -> Er
         Some(refusal) => is_temporary(refusal.code().code(), refusal.message()),
         None => error.is_closed() || (io_cause(error).is_some() && tls_cause(error).is_none()),
     };
-    match is_temporary {
-        true => Error::Unavailable { address, cause },
-        false => Error::Unusable { address, cause },
+    if is_temporary {
+        Error::Unavailable { address, cause }
+    } else {
+        Error::Unusable { address, cause }
     }
 }
 

@@ -232,9 +232,10 @@ async fn resolve(config: &Config) -> Result<Vec<Target>, Error> {
         };
         Target { config, address }
     };
-    match ips.is_empty() {
-        true => Err(unresolved("it has no address".to_owned())),
-        false => Ok(ips.iter().map(target).collect()),
+    if ips.is_empty() {
+        Err(unresolved("it has no address".to_owned()))
+    } else {
+        Ok(ips.iter().map(target).collect())
     }
 }
 

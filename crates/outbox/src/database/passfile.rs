@@ -45,9 +45,10 @@ impl Passfile {
             }
             Ok(Some((line, password))) => {
                 // libpq keeps these spaces too, since a password may end with one.
-                let remark = match password.last().is_some_and(u8::is_ascii_whitespace) {
-                    true => ", and includes the spaces at the end of that line",
-                    false => "",
+                let remark = if password.last().is_some_and(u8::is_ascii_whitespace) {
+                    ", and includes the spaces at the end of that line"
+                } else {
+                    ""
                 };
                 config.password(password);
                 format!("the password is from line {line} of {name}{remark}")

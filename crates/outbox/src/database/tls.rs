@@ -123,9 +123,10 @@ impl Tls {
 }
 
 fn read_roots(path: &Path) -> Result<Roots, Error> {
-    let roots = match path == Path::new(SYSTEM) {
-        true => Roots::system(),
-        false => Roots::new(read("sslrootcert", path, pem::certificates)?),
+    let roots = if path == Path::new(SYSTEM) {
+        Roots::system()
+    } else {
+        Roots::new(read("sslrootcert", path, pem::certificates)?)
     };
     let empty = || unusable("sslrootcert", path, "it has no usable certificate");
     (!roots.is_empty()).then_some(roots).ok_or_else(empty)

@@ -104,9 +104,10 @@ impl TraceContext {
     pub fn with_state(mut self, state: impl AsRef<[u8]>) -> Self {
         let state = state.as_ref();
         let is_printable = |byte: &u8| matches!(byte, b'\t' | b' '..=b'~');
-        self.state = match state.len() <= STATE_BYTES_MAX && state.iter().all(is_printable) {
-            true => String::from_utf8_lossy(state.trim_ascii()).into_owned(),
-            false => String::new(),
+        self.state = if state.len() <= STATE_BYTES_MAX && state.iter().all(is_printable) {
+            String::from_utf8_lossy(state.trim_ascii()).into_owned()
+        } else {
+            String::new()
         };
         self
     }

@@ -77,10 +77,7 @@ impl Queue {
             self.identities.runs.delete(key);
         }
         if let Some(head) = &mut self.identities.head {
-            head.cursor = match examined < count {
-                true => Default::default(),
-                false => cursor,
-            };
+            head.cursor = if examined < count { Default::default() } else { cursor };
         }
     }
 

@@ -92,9 +92,10 @@ impl Queue {
         let reset = Reset { operation, topic, progress: None };
         self.resets.insert(at.timestamp, reset);
         self.dirty.mark(dirty::RESETS);
-        match is_first {
-            true => self.step_reset(at, at.timestamp, 0..u64::MAX, out),
-            false => Applied::Continues(at.timestamp),
+        if is_first {
+            self.step_reset(at, at.timestamp, 0..u64::MAX, out)
+        } else {
+            Applied::Continues(at.timestamp)
         }
     }
 

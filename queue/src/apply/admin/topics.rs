@@ -75,10 +75,7 @@ impl Queue {
         id: TopicId,
         patch: &TopicPatch,
     ) -> Applied {
-        let needed = match self.has_level(Level::Causes) {
-            true => self.kept(id),
-            false => self.needed(id),
-        };
+        let needed = if self.has_level(Level::Causes) { self.kept(id) } else { self.needed(id) };
         let Some(topic) = self.topics.get_mut(&id) else {
             return unknown_topic();
         };
@@ -279,9 +276,10 @@ impl Queue {
         topic.index.drop_below(first);
         topic.forget_sizes(before..first, &mut self.dirty);
         topic.returned.trim(before..first);
-        match keeps_overrides {
-            true => topic.trim_overrides(before..first),
-            false => topic.remove_overrides(0, first),
+        if keeps_overrides {
+            topic.trim_overrides(before..first)
+        } else {
+            topic.remove_overrides(0, first)
         }
         let head = topic.delays.head();
         topic.delays.remove_below(first);
@@ -295,9 +293,10 @@ impl Queue {
         while let Some(topic) = self.topics.get(&id)
             && let Some(letter) = topic.dead_letters.first_in(..first)
         {
-            match topic.remembers(letter) {
-                true => self.demote_dead_letter(id, letter),
-                false => _ = self.remove_dead_letter(id, letter),
+            if topic.remembers(letter) {
+                self.demote_dead_letter(id, letter)
+            } else {
+                _ = self.remove_dead_letter(id, letter)
             }
         }
         self.mark_history_stale(id, before..first);

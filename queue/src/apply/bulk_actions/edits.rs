@@ -86,10 +86,7 @@ impl Queue {
         }
         let mut result = self.edit_message(at, collection, change, offset, out);
         if self.changes_only_parts(group, kind, result) {
-            result = match may_reach {
-                true => EditResult::Changed,
-                false => EditResult::PartsForbidden,
-            };
+            result = if may_reach { EditResult::Changed } else { EditResult::PartsForbidden };
         }
         if result == EditResult::Changed {
             self.start_cascade(group, kind);
@@ -346,9 +343,10 @@ impl Queue {
         };
         // The filter may have changed since the copy was checked.
         let destination = destination.and_then(|(topic, failed_in)| {
-            match target == RedriveTarget::Topic || self.waiting_in(id, copy).contains(&failed_in) {
-                true => Ok((topic, failed_in)),
-                false => Err(filtered_copy()),
+            if target == RedriveTarget::Topic || self.waiting_in(id, copy).contains(&failed_in) {
+                Ok((topic, failed_in))
+            } else {
+                Err(filtered_copy())
             }
         });
         if destination.is_err()

@@ -220,10 +220,7 @@ impl Queue {
     }
 
     fn pool_of(&self, action: &BulkAction) -> Pool {
-        match self.has_level(Level::Causes) {
-            true => action.pool(),
-            false => Pool::Edits,
-        }
+        if self.has_level(Level::Causes) { action.pool() } else { Pool::Edits }
     }
 
     pub(super) fn count_letters(

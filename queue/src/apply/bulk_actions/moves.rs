@@ -70,9 +70,10 @@ impl Queue {
             end,
             pace: BulkActionPace::default(),
         };
-        match self.has_level(Level::Causes) {
-            true => self.add_move(id, task),
-            false => self.legacy_add_move(id, task),
+        if self.has_level(Level::Causes) {
+            self.add_move(id, task)
+        } else {
+            self.legacy_add_move(id, task)
         }
         Applied::Move(view)
     }

@@ -57,18 +57,18 @@ impl Queue {
         next: Offset,
         out: &mut Vec<Effect>,
     ) -> Applied {
-        match self.is_bulk_redrive(key) {
-            true => {
-                as_redrive(self.bulk_action_step(at, key, letters.iter().copied(), &[], next, out))
-            }
-            false => self.legacy_redrive_step(at, key, letters, next, out),
+        if self.is_bulk_redrive(key) {
+            as_redrive(self.bulk_action_step(at, key, letters.iter().copied(), &[], next, out))
+        } else {
+            self.legacy_redrive_step(at, key, letters, next, out)
         }
     }
 
     pub(in crate::apply) fn redrive_cancel(&mut self, key: u64) -> Applied {
-        match self.is_bulk_redrive(key) {
-            true => as_redrive(self.cancel_bulk_action(key)),
-            false => self.legacy_redrive_cancel(key),
+        if self.is_bulk_redrive(key) {
+            as_redrive(self.cancel_bulk_action(key))
+        } else {
+            self.legacy_redrive_cancel(key)
         }
     }
 

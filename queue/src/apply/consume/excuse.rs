@@ -89,10 +89,7 @@ impl Queue {
                     // waits between its probes would only keep growing.
                     self.end_outages_probed_by(ended);
                 }
-                match has_breaker {
-                    true => ending,
-                    false => LeaseEnd::Deferred { delay_ms },
-                }
+                if has_breaker { ending } else { LeaseEnd::Deferred { delay_ms } }
             }
         }
     }

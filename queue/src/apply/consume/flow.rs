@@ -181,9 +181,10 @@ impl Subscription {
 
     /// Updates the outages, if any, whose probe is this failed lease.
     fn fail_probe(&mut self, lease: LeaseName, key: Option<KeyHash>, now: Timestamp, level: Level) {
-        let growth = match self.has_pushers_breaker(level) {
-            true => WaitGrowth::WithAge,
-            false => WaitGrowth::Doubling,
+        let growth = if self.has_pushers_breaker(level) {
+            WaitGrowth::WithAge
+        } else {
+            WaitGrowth::Doubling
         };
         let Flow { outage, keys, .. } = &mut self.flow;
         let is_probed = |outage: &&mut Outage| outage.probe == Some(lease);
@@ -339,10 +340,7 @@ impl Queue {
         if let Some(sub) = self.subscriptions.get_mut(&id)
             && sub.flow.outage.take().is_some()
         {
-            let start = match sub.has_pushers_breaker(level) {
-                true => PUSH_RAMP_START,
-                false => RAMP_START,
-            };
+            let start = if sub.has_pushers_breaker(level) { PUSH_RAMP_START } else { RAMP_START };
             sub.flow.ramp = Some(start).filter(|limit| *limit < sub.config.max_in_flight);
             self.dirty.mark(dirty::flow(id, 0));
             self.scheduler.breakers_changed.insert(id);

@@ -243,10 +243,13 @@ impl Queue {
 
         let sub = &self.subscriptions[&ended.sub];
         match self.dead_letter_reason(now, sub, offset, &retry, ending, &cost) {
-            Some(reason) => match self.drop_if_expired(ended.sub, offset, reason) {
-                true => self.record_attempts(ended.sub, offset, &retry),
-                false => self.dead_letter_message(at, ended.sub, offset, *retry, reason),
-            },
+            Some(reason) => {
+                if self.drop_if_expired(ended.sub, offset, reason) {
+                    self.record_attempts(ended.sub, offset, &retry)
+                } else {
+                    self.dead_letter_message(at, ended.sub, offset, *retry, reason)
+                }
+            }
             None => {
                 let due = self.due(now, sub, offset, &retry, ending, &cost);
                 self.redeliver_at(due, &ended, retry, now);

@@ -120,16 +120,18 @@ impl Queue {
         sub.index_failing(offset, summary.first_at);
 
         let sub = self.subscriptions.get(&ended.sub)?;
-        let first_due = match TaskBug::OutageIgnoresBackoff.is_injected() {
-            true => now,
-            false => self.due_after_failures(now, sub, offset, &retry, 1),
+        let first_due = if TaskBug::OutageIgnoresBackoff.is_injected() {
+            now
+        } else {
+            self.due_after_failures(now, sub, offset, &retry, 1)
         };
         let backoff_ms = (first_due.0 - now.0).div_ceil(1_000).max(WAIT_MS_MIN);
         // Base the wait on the time since the job began to fail. Its outage clock can stop or
         // restart, which would keep the wait short.
-        let age_ms = match self.has_level(Level::Failures) {
-            true => now.ms_since(summary.first_at.max(resumed_at)),
-            false => failing_ms,
+        let age_ms = if self.has_level(Level::Failures) {
+            now.ms_since(summary.first_at.max(resumed_at))
+        } else {
+            failing_ms
         };
         let draw = mix(mix(offset) ^ now.0);
         let paced_ms = waits.map_or(0, |it| paced_wait_ms(it, age_ms, draw));

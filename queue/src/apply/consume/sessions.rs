@@ -277,9 +277,10 @@ impl Queue {
         started: &[OffsetRun],
         history: Option<&FailureHistory>,
     ) {
-        let started: BTreeMap<u64, u64> = match clean {
-            true => BTreeMap::new(),
-            false => started.iter().map(|run| (run.offset.0, u64::from(run.count))).collect(),
+        let started: BTreeMap<u64, u64> = if clean {
+            BTreeMap::new()
+        } else {
+            started.iter().map(|run| (run.offset.0, u64::from(run.count))).collect()
         };
         let was_started = |offset: u64| {
             let run = started.range(..=offset).next_back();
@@ -323,9 +324,10 @@ impl Queue {
             _ => LeaseEnd::Release {
                 delay_ms: None,
                 suspect,
-                cause: match self.has_level(Level::Failures) {
-                    true => ReleaseCause::Unstarted,
-                    false => ReleaseCause::Other,
+                cause: if self.has_level(Level::Failures) {
+                    ReleaseCause::Unstarted
+                } else {
+                    ReleaseCause::Other
                 },
             },
         }
@@ -522,9 +524,10 @@ impl Queue {
         let is_new = run.delivery == sub.delivery_base + 1
             && (level >= Level::Tasks || !sub.ready_set.contains(run.first))
             && !sub.retries.contains(run.first);
-        let leased = match sub.lanes.is_some() {
-            true => sub.lease_each_from_lane(run, topic, timestamp, level, &mut self.dirty, lost),
-            false => sub.lease_without_lanes(run, topic, timestamp, &mut self.dirty, lost),
+        let leased = if sub.lanes.is_some() {
+            sub.lease_each_from_lane(run, topic, timestamp, level, &mut self.dirty, lost)
+        } else {
+            sub.lease_without_lanes(run, topic, timestamp, &mut self.dirty, lost)
         };
         if is_new {
             let offsets = run.first..run.first + leased;

@@ -56,9 +56,10 @@ impl Queue {
         }
 
         let had_outage = sub.has_task_outage(task);
-        let (wait_ms, summary) = match self.has_level(Level::Outages) {
-            true => self.waive_outage_error(ended, &failure, now).unzip(),
-            false => (self.legacy_waive_by_breaker(ended, &failure, now), None),
+        let (wait_ms, summary) = if self.has_level(Level::Outages) {
+            self.waive_outage_error(ended, &failure, now).unzip()
+        } else {
+            (self.legacy_waive_by_breaker(ended, &failure, now), None)
         };
         let sub = self.subscriptions.get_mut(&ended.sub)?;
         // When each task has a breaker, the subscription reports their openings as its own.

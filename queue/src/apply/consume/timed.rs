@@ -492,9 +492,10 @@ impl Queue {
             Some(retry)
                 if was_received(retry) && is_reachable(retry.delivery) && !sub.is_ordered() =>
             {
-                match retry.session == holder && sub.is_below_key_limit(first) {
-                    true => Visibility::Waiting,
-                    false => Visibility::WaitingAfterOther(state),
+                if retry.session == holder && sub.is_below_key_limit(first) {
+                    Visibility::Waiting
+                } else {
+                    Visibility::WaitingAfterOther(state)
                 }
             }
             _ => other,

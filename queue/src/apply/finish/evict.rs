@@ -190,14 +190,14 @@ impl Queue {
             None => Mask::NONE,
         };
         let of_block = |(key, block): (u64, &Block)| {
-            let lost = match topic.subscriptions.is_empty() && topic.ledger.is_none() {
-                true => Mask::ALL,
-                false => self
-                    .subscriptions_of(topic)
+            let lost = if topic.subscriptions.is_empty() && topic.ledger.is_none() {
+                Mask::ALL
+            } else {
+                self.subscriptions_of(topic)
                     .filter(loses)
                     .fold(self.unclaimed(topic, chunk(key)).mask(key), |lost, sub| {
                         lost | (unfinished_mask(sub, key) & !spared(sub, key))
-                    }),
+                    })
             };
             block.sum(&(lost & !Mask::starting_at(key, first)))
         };

@@ -37,9 +37,10 @@ impl Queue {
                 self.expire_processing(at, *subscription, *session, items, out)
             }
             Expired::Held { subscription, session, ranges } => {
-                let ending = match self.has_level(Level::Failures) {
-                    true => LeaseEnd::Recall,
-                    false => LeaseEnd::RELEASE,
+                let ending = if self.has_level(Level::Failures) {
+                    LeaseEnd::Recall
+                } else {
+                    LeaseEnd::RELEASE
                 };
                 self.expire_held(at, *subscription, *session, ranges, ending, out)
             }
@@ -52,9 +53,10 @@ impl Queue {
             Expired::Subscription { subscription, after_ms, in_steps } => {
                 if self.begin_expiry(*subscription, *after_ms, out) {
                     let deletion = BulkOperation::DeleteSubscription(*subscription);
-                    let record = match in_steps {
-                        true => Record::Bulk(BulkRecord::Begin(deletion)),
-                        false => deletion.record(),
+                    let record = if in_steps {
+                        Record::Bulk(BulkRecord::Begin(deletion))
+                    } else {
+                        deletion.record()
                     };
                     return self.apply_record(at, &record, out);
                 }

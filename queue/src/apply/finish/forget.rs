@@ -30,9 +30,10 @@ impl Queue {
         while let Some(topic) = self.topics.get(&id).filter(|_| rows_left > 0)
             && let Some(oldest) = topic.finished.oldest()
         {
-            let count = match topic.forgets_at() <= Some(self.last) {
-                true => u64::MAX,
-                false => topic.finished.offsets().len().saturating_sub(keep),
+            let count = if topic.forgets_at() <= Some(self.last) {
+                u64::MAX
+            } else {
+                topic.finished.offsets().len().saturating_sub(keep)
             };
             if count == 0 {
                 break;

@@ -20,10 +20,8 @@ impl Queue {
     /// Applies a `LetGo` record: reclaims these messages and handled dead letters, except any that have become needed
     /// since it was proposed. It stops at a number of messages with rows, and dispatch proposes the rest.
     pub(crate) fn reclaim(&mut self, id: TopicId, ranges: &[OffsetRun]) -> Applied {
-        let mut rows_left = match self.has_level(Level::Accounting) {
-            true => STEP_ROWS_MAX,
-            false => usize::MAX,
-        };
+        let mut rows_left =
+            if self.has_level(Level::Accounting) { STEP_ROWS_MAX } else { usize::MAX };
         for (nth, range) in ranges.iter().enumerate() {
             let Some(topic) = self.topics.get(&id) else {
                 break;

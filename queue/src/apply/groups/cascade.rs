@@ -152,9 +152,10 @@ impl Queue {
             self.count_part(key, PartState::Removed);
             return Some(EditResult::Changed);
         }
-        let change = match TaskBug::CancelSparesRunningParts.is_injected() {
-            true => Change::Cancel,
-            false => Change::CancelRunning,
+        let change = if TaskBug::CancelSparesRunningParts.is_injected() {
+            Change::Cancel
+        } else {
+            Change::CancelRunning
         };
         let collection = Collection::Subscription(runner.unwrap_or(queue.id));
         Some(self.edit_message(at, &collection, &change, part.offset, out))

@@ -55,10 +55,7 @@ impl Queue {
         for range in self.counted_ranges(topic, first) {
             let rows = topic.index.rows_of(&range, topic.next);
             let whole = topic.bytes_between(rows.start.max(at), rows.end);
-            bytes += match range.end == topic.next {
-                true => part(whole, left, &range),
-                false => whole,
-            };
+            bytes += if range.end == topic.next { part(whole, left, &range) } else { whole };
             left = left.saturating_sub(range.end - range.start);
             at = rows.end;
         }

@@ -48,10 +48,7 @@ impl Queue {
         let LetterCounts { matching, redrivable } =
             counts.unwrap_or_else(|| self.count_letters(dead, &matcher));
         // The part of its total that a redrive does not return is reported as skipped.
-        let total = match self.has_level(Level::Accounting) {
-            true => matching,
-            false => redrivable,
-        };
+        let total = if self.has_level(Level::Accounting) { matching } else { redrivable };
         let mut redrive = Redrive {
             topic,
             source_topic: Arc::from(source_topic),

@@ -56,9 +56,10 @@ impl Queue {
                 one.is_repeat = self.note_send(at, publish.topic, *one);
             }
         }
-        match rows.is_empty() {
-            true => rows = ack_rows(&placed),
-            false => rows.extend(ack_rows(&placed)),
+        if rows.is_empty() {
+            rows = ack_rows(&placed)
+        } else {
+            rows.extend(ack_rows(&placed))
         }
         Applied::Keyed { topic: publish.topic, rows, appended }
     }
@@ -89,10 +90,7 @@ impl Queue {
         };
         let window_ms = topic.rules.idempotency_window_or_default_ms();
         let unique_max_ms = topic.rules.unique_max_or_default_ms();
-        let recent = match planted::is(Bug::ClaimInGroupIgnored) {
-            true => u64::MAX,
-            false => check.next.0,
-        };
+        let recent = if planted::is(Bug::ClaimInGroupIgnored) { u64::MAX } else { check.next.0 };
         let mut known = check.repeats.iter().peekable();
         let mut placed = SmallVec::<Placed<'a>, 4>::new();
         let mut batch = Batch::default();
@@ -120,9 +118,10 @@ impl Queue {
             let in_group = unclaimed.and_then(|key| {
                 let claim = Claim {
                     offset: earlier.unwrap_or(next),
-                    expires_at: at.timestamp.plus_ms(match key.is_unique {
-                        true => message.full_delay_ms() + unique_max_ms,
-                        false => window_ms,
+                    expires_at: at.timestamp.plus_ms(if key.is_unique {
+                        message.full_delay_ms() + unique_max_ms
+                    } else {
+                        window_ms
                     }),
                     is_unique: key.is_unique,
                     overtime_ms: 0,
@@ -244,10 +243,7 @@ impl Queue {
 pub(super) fn ack_rows(placed: &[Placed<'_>]) -> Vec<AckRow> {
     let mut rows = Vec::with_capacity(1);
     for one in placed {
-        let kind = match one.is_repeat {
-            true => AckKind::Repeat,
-            false => AckKind::Appended,
-        };
+        let kind = if one.is_repeat { AckKind::Repeat } else { AckKind::Appended };
         push_ack(&mut rows, one.message.sequence(), kind, one.offset);
     }
     rows

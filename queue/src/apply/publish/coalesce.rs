@@ -96,9 +96,10 @@ impl<'a> RecentClaims<'a> {
             }
         }
         let (job, send) = self.demands(topic, offset, earlier, message)?;
-        let is_covered = match topic.subscriptions.is_empty() {
-            true => job.cover(&send, None, offset),
-            false => recipients.all(|sub| job.cover(&send, Some(sub), offset)),
+        let is_covered = if topic.subscriptions.is_empty() {
+            job.cover(&send, None, offset)
+        } else {
+            recipients.all(|sub| job.cover(&send, Some(sub), offset))
         };
         is_covered.then_some(offset)
     }
@@ -327,9 +328,10 @@ impl Queue {
         let is_untouched =
             topic.is_unhandled(offset) || self.subscriptions_of(topic).any(|sub| !sub.is_queue());
         let mut is_awaited = false;
-        let agrees = |sub: &Subscription| match sub.is_finished(offset) {
-            true => is_untouched && sub.rules.filter.is_some() || !sub.is_addressed(offset),
-            false => {
+        let agrees = |sub: &Subscription| {
+            if sub.is_finished(offset) {
+                is_untouched && sub.rules.filter.is_some() || !sub.is_addressed(offset)
+            } else {
                 is_awaited = true;
                 let is_exempt = self.has_level(Level::Outages) && sub.siblings.is_exempt(offset);
                 sub.awaits_first_delivery(offset)

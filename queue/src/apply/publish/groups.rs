@@ -100,9 +100,10 @@ impl Queue {
         }
         for (nth, duplicate) in duplicates.into_iter().enumerate() {
             if let Some(Duplicate::OfOutput(first)) = duplicate {
-                places[nth].offset = match listed[first as usize].0 == listed[nth].0 {
-                    true => places[first as usize].offset,
-                    false => NOT_STORED,
+                places[nth].offset = if listed[first as usize].0 == listed[nth].0 {
+                    places[first as usize].offset
+                } else {
+                    NOT_STORED
                 };
             }
         }

@@ -217,10 +217,7 @@ impl Queue {
             );
             return Err(refused(Sequence(0), error));
         };
-        let last = match planted::is(Bug::DuplicateAppended) {
-            true => previous,
-            false => producer.last,
-        };
+        let last = if planted::is(Bug::DuplicateAppended) { previous } else { producer.last };
         if producer.topic != topic || !self.topics.contains_key(&topic) {
             let error = WireError::new(ErrorCode::UnknownTopic, "the topic does not exist");
             return Err(refused(last, error));

@@ -209,9 +209,10 @@ impl Queue {
 
         // Step 1: decide what the filter excludes.
         let is_counting = is_accounting && sub.rules.filter.is_some() && !sub.filters.has_matched();
-        let tested = match is_counting || !sorted.only(!matches).is_empty() {
-            true => sub.subject_to_filter(sorted),
-            false => nothing,
+        let tested = if is_counting || !sorted.only(!matches).is_empty() {
+            sub.subject_to_filter(sorted)
+        } else {
+            nothing
         };
         let excluded = tested.only(!matches);
         let kept = sorted.without(excluded);

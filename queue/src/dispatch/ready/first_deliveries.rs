@@ -130,10 +130,11 @@ impl Dispatcher<'_> {
         if self.is_expired(at) || self.is_withheld(at) {
             return at;
         }
-        let end = match self.sub.stopping.count() > 0 {
+        let end = if self.sub.stopping.count() > 0 {
             // Each message must be checked.
-            true => end.min(at + 1),
-            false => end,
+            end.min(at + 1)
+        } else {
+            end
         };
         // A message with its own TTL must be checked individually, so the range stops before it.
         let mut with_overrides = self.topic.overrides.range(at..end);

@@ -132,10 +132,8 @@ impl Queue {
     ) -> PassResult {
         let nothing = PassResult { dispatched: 0, more: false };
         // With more delays over than this, `EndDelays` records bring the rest into `ready_set`.
-        let matured_max = match self.has_level(Level::Accounting) {
-            true => DELAY_ENDINGS_MAX,
-            false => usize::MAX,
-        };
+        let matured_max =
+            if self.has_level(Level::Accounting) { DELAY_ENDINGS_MAX } else { usize::MAX };
         let level = self.rule_level();
         let fair_from = self.subscriptions.fair_from();
         let Some(sub) = self.subscriptions.get_mut(&id) else {
@@ -168,10 +166,8 @@ impl Queue {
         // Redriven messages, which do not expire, are never in `ready_set`, so the whole expired prefix can be skipped.
         sub.dispatch.ready_from = sub.dispatch.ready_from.max(age_end).max(first);
         // A message that is being logged may replace one that was not due at its timestamp, which must not start.
-        let matured_by = match topic.claims.is_replacement_admitted {
-            true => now.min(self.last),
-            false => now,
-        };
+        let matured_by =
+            if topic.claims.is_replacement_admitted { now.min(self.last) } else { now };
         let matured = topic.delays.ready(matured_by).take(matured_max);
         let has_no_rival = sub.dispatch.sessions_with_credit.is_empty();
         let expected = has_no_rival.then_some(&self.scheduler.expected);
@@ -291,9 +287,10 @@ impl Dispatcher<'_> {
                 return self.serve_taker(free);
             }
             try_isolated = try_isolated
-                && match self.level >= Level::Causes {
-                    true => self.dispatch_suspect(),
-                    false => self.dispatch_isolated(),
+                && if self.level >= Level::Causes {
+                    self.dispatch_suspect()
+                } else {
+                    self.dispatch_isolated()
                 };
             let given = if try_isolated {
                 1

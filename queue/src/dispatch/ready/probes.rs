@@ -98,9 +98,10 @@ pub(super) fn is_out_of_turn(draw: u64) -> bool {
 impl PushProbe {
     /// Returns the kind of message to look for, or `None` for the usual choice.
     pub fn kind(self, has_untried: bool) -> Option<JobKind> {
-        match has_untried && !self.prefers_tried {
-            true => Some(JobKind::Untried),
-            false => self.may_be_tried.then_some(JobKind::Tried),
+        if has_untried && !self.prefers_tried {
+            Some(JobKind::Untried)
+        } else {
+            self.may_be_tried.then_some(JobKind::Tried)
         }
     }
 
@@ -124,10 +125,7 @@ impl Dispatcher<'_> {
         let is_newest = last
             .is_none_or(|it| draw.is_multiple_of(4) && it.offset.0 + NEAR_END < self.sorted_end);
         Some(PushProbe {
-            position: match is_newest {
-                true => Position::Newest,
-                false => Position::Between(mix(draw)),
-            },
+            position: if is_newest { Position::Newest } else { Position::Between(mix(draw)) },
             may_be_tried,
             prefers_tried: may_be_tried && was_untried && draw % 4 == 1,
         })

@@ -51,10 +51,7 @@ impl Dispatcher<'_> {
 
     /// Returns the session that may take this suspect, and in which a crash would interrupt the fewest messages.
     fn session_for_suspect(&self, offset: u64) -> Option<SessionId> {
-        let allowance = match self.must_be_alone(offset) {
-            true => 1,
-            false => self.suspect_allowance(),
-        };
+        let allowance = if self.must_be_alone(offset) { 1 } else { self.suspect_allowance() };
         self.isolation_candidates()
             .filter_map(|id| self.sessions.get(&id))
             .filter(|session| {

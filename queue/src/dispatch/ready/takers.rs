@@ -20,10 +20,8 @@ impl Dispatcher<'_> {
     pub(super) fn serve_taker_or_session(&mut self, free: u64) -> u64 {
         for _ in 0..2 {
             let is_takers_turn = self.sub.dispatch.is_takers_turn;
-            let given = match is_takers_turn {
-                true => self.serve_taker(free),
-                false => self.serve_next_session(free),
-            };
+            let given =
+                if is_takers_turn { self.serve_taker(free) } else { self.serve_next_session(free) };
             self.sub.dispatch.is_takers_turn = !is_takers_turn;
             if given > 0 {
                 return given;
@@ -61,9 +59,10 @@ impl Dispatcher<'_> {
             ranges: leases.collect(),
         };
         let record =
-            match self.level >= Level::Causes && self.worker_takes.open.contains_key(&taker.id) {
-                true => Record::WorkerTake(take),
-                false => Record::Take(take),
+            if self.level >= Level::Causes && self.worker_takes.open.contains_key(&taker.id) {
+                Record::WorkerTake(take)
+            } else {
+                Record::Take(take)
             };
         self.out.push(Proposal::Take { record, taker });
         total(&ranges)

@@ -130,11 +130,12 @@ impl Queue {
             let mut edited = EditedMessage::default();
             let result = self.edit_result(collection, change, offset.0, now);
             let cascade = self.cascade_from(collection, change, offset.0);
-            (edited.offset, edited.result) = match cascade
+            (edited.offset, edited.result) = if cascade
                 .is_some_and(|(group, kind)| self.changes_only_parts(group, kind, result))
             {
-                true => (offset, EditResult::Changed),
-                false => (offset, result),
+                (offset, EditResult::Changed)
+            } else {
+                (offset, result)
             };
             edited
         };
@@ -210,10 +211,7 @@ impl Queue {
             let filter = sub.rules.filter.as_ref();
             filter.is_some_and(|filter| !views(copy).all(|message| filter.matches(&message)))
         });
-        match is_discarded {
-            true => Err(filtered_copy()),
-            false => Ok(topic),
-        }
+        if is_discarded { Err(filtered_copy()) } else { Ok(topic) }
     }
 
     /// Checks that dead letters may return to a topic.

@@ -383,9 +383,10 @@ fn drop_passed<C: Calendar>(
 ) -> Result<(), WireError> {
     let passed = Slots::<C>::new(&schedule.timing)?.pass(&mut progress.next, now);
     let count = passed.map_or(0, |(count, _)| count);
-    match schedule.is_paused {
-        true => progress.counts.paused += count,
-        false => progress.counts.missed += count,
+    if schedule.is_paused {
+        progress.counts.paused += count
+    } else {
+        progress.counts.missed += count
     }
     Ok(())
 }

@@ -141,14 +141,9 @@ impl Queue {
                 details.time_zone = Some(zone);
             }
         }
-        details.missed = match schedule.skips_missed {
-            true => MissedSlots::Skip,
-            false => MissedSlots::Latest,
-        };
-        details.overlap = match schedule.skips_overlap {
-            true => Overlap::Skip,
-            false => Overlap::Allow,
-        };
+        details.missed =
+            if schedule.skips_missed { MissedSlots::Skip } else { MissedSlots::Latest };
+        details.overlap = if schedule.skips_overlap { Overlap::Skip } else { Overlap::Allow };
         details.paused = schedule.is_paused;
         details.created_at = Timestamp(self.schedule_names.get(name)?.1);
         details.next_at = progress.next;

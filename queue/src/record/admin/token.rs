@@ -13,9 +13,10 @@ impl<'a> Record<'a> {
     /// Returns the record that adds a token. Without limits it is of the kind that every version reads.
     #[must_use]
     pub fn add_token(name: &'a str, hash: [u8; 32], limits: TokenLimits) -> Self {
-        match limits == TokenLimits::default() {
-            true => Self::TokenAdd { name, hash },
-            false => Self::TokenAddLimited { name, hash, limits },
+        if limits == TokenLimits::default() {
+            Self::TokenAdd { name, hash }
+        } else {
+            Self::TokenAddLimited { name, hash, limits }
         }
     }
 }

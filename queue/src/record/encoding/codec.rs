@@ -400,9 +400,10 @@ fn checked_take(take: TakeRecord) -> Result<TakeRecord, RecordError> {
     let count = |range: &LeaseRange| u64::from(range.count);
     let total: u64 = take.ranges.iter().map(count).sum();
     let mut ends = take.ranges.iter().map(|range| range.offset.0.checked_add(count(range)));
-    match total <= u64::from(TAKE_MESSAGES_MAX) && ends.all(|end| end.is_some()) {
-        true => Ok(take),
-        false => Err(RecordError::Layout { kind: kind::Take }),
+    if total <= u64::from(TAKE_MESSAGES_MAX) && ends.all(|end| end.is_some()) {
+        Ok(take)
+    } else {
+        Err(RecordError::Layout { kind: kind::Take })
     }
 }
 

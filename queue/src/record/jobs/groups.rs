@@ -107,12 +107,13 @@ impl<'a> GroupRecord<'a> {
         let messages = all.messages;
         let record = Self { ack, outputs, members, messages };
         let bytes: u64 = record.outputs.iter().map(|it| u64::from(it.bytes)).sum();
-        match bytes == messages.len() as u64
+        if bytes == messages.len() as u64
             && all == PublishRecord::without_producer(TopicId(0), record.count(), messages)
             && record.has_valid_members()
         {
-            true => Ok(Record::Group(Box::new(record))),
-            false => Err(RecordError::Layout { kind }),
+            Ok(Record::Group(Box::new(record)))
+        } else {
+            Err(RecordError::Layout { kind })
         }
     }
 

@@ -81,11 +81,12 @@ impl<'a> AckAndPublishRecord<'a> {
         let messages = all.messages;
         let request = Self { ack, outputs, messages };
         let bytes: u64 = request.outputs.iter().map(|output| u64::from(output.bytes)).sum();
-        match bytes == messages.len() as u64
+        if bytes == messages.len() as u64
             && all == PublishRecord::without_producer(TopicId(0), request.count(), messages)
         {
-            true => Ok(Record::Step(Box::new(request))),
-            false => Err(RecordError::Layout { kind }),
+            Ok(Record::Step(Box::new(request)))
+        } else {
+            Err(RecordError::Layout { kind })
         }
     }
 }

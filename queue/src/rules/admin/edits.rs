@@ -151,9 +151,10 @@ impl Queue {
         };
         let has_destination = match change {
             Change::Redrive(_) if !self.is_redrivable(self.topics.get(&id)?, offset) => {
-                return Some(match self.has_level(Level::Accounting) {
-                    true => EditResult::Handled,
-                    false => EditResult::Finished,
+                return Some(if self.has_level(Level::Accounting) {
+                    EditResult::Handled
+                } else {
+                    EditResult::Finished
                 });
             }
             Change::Redrive(RedriveTarget::Topic) if self.must_return_in_place(&letter) => {

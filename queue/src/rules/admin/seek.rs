@@ -37,10 +37,7 @@ impl Seek {
         let others = sub.done.count_between(floor, target)
             + sub.arrivals.offsets().count_between(floor, target);
         let is_forward = self.is_to_latest || floor + others < target;
-        match is_forward && self.keep != Keep::All {
-            true => 0..target,
-            false => target..target,
-        }
+        if is_forward && self.keep != Keep::All { 0..target } else { target..target }
     }
 
     /// Returns the unfinished messages among `offsets` that it keeps for their due time. A running retry has lost its due

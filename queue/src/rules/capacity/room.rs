@@ -128,9 +128,10 @@ impl Queue {
     }
 
     pub(crate) fn held_in_block(&self, topic: &Topic, key: u64, needed: &Needed) -> Usage {
-        match is_oversized(topic, needed.largest) {
-            true => self.held_messages(topic, key).map(|(_, held)| held).sum(),
-            false => needed.total(),
+        if is_oversized(topic, needed.largest) {
+            self.held_messages(topic, key).map(|(_, held)| held).sum()
+        } else {
+            needed.total()
         }
     }
 
@@ -163,9 +164,10 @@ impl Queue {
             messages: config.max_messages.map_or(0, |max| max.min(count)),
             bytes: (config.max_bytes).map_or(0, |max| max.min(self.follow_up_bytes(topic))),
         };
-        match count > 0 && !(self.held(topic) + growth - uncounted).exceeds(config) {
-            true => Ok(()),
-            false => Err(full("the topic has reached its limit".into())),
+        if count > 0 && !(self.held(topic) + growth - uncounted).exceeds(config) {
+            Ok(())
+        } else {
+            Err(full("the topic has reached its limit".into()))
         }
     }
 

@@ -88,10 +88,7 @@ impl Queue {
             return None;
         };
         let KeyHolder(its_topic, offset) = *self.groups.keys.get(key_in_group(group, key))?;
-        Some(Duplicate::Of(match its_topic == topic {
-            true => offset,
-            false => NOT_STORED,
-        }))
+        Some(Duplicate::Of(if its_topic == topic { offset } else { NOT_STORED }))
     }
 }
 

@@ -16,9 +16,10 @@ impl Queue {
         let Some(topic) = self.topics.get(&topic) else {
             return false;
         };
-        match topic.subscriptions.is_empty() {
-            true => offset >= topic.first && !topic.reclaimed.contains(offset),
-            false => self.subscriptions_of(topic).any(|sub| !sub.is_finished(offset)),
+        if topic.subscriptions.is_empty() {
+            offset >= topic.first && !topic.reclaimed.contains(offset)
+        } else {
+            self.subscriptions_of(topic).any(|sub| !sub.is_finished(offset))
         }
     }
 

@@ -59,10 +59,7 @@ impl Queue {
     }
 
     pub(crate) fn task_rows_max(&self) -> usize {
-        match self.has_level(Level::Failures) {
-            true => TASK_ROWS_MAX,
-            false => TASKS_MAX,
-        }
+        if self.has_level(Level::Failures) { TASK_ROWS_MAX } else { TASKS_MAX }
     }
 
     pub(crate) fn free_task_rows(&self) -> usize {

@@ -108,9 +108,10 @@ impl Demands {
 
     /// Returns the priority, or 0 if the subscription ignores it.
     pub fn priority_in(&self, sub: Option<&Subscription>) -> u8 {
-        match sub.is_none_or(|sub| sub.rules.priorities == Some(true)) {
-            true => self.terms.priority,
-            false => 0,
+        if sub.is_none_or(|sub| sub.rules.priorities == Some(true)) {
+            self.terms.priority
+        } else {
+            0
         }
     }
 

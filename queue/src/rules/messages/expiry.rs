@@ -20,10 +20,7 @@ impl Subscription {
         from: (Timestamp, u64),
         level: Level,
     ) -> Option<(Timestamp, u64)> {
-        let passed_max = match level >= Level::Tasks {
-            true => EXPIRE_MAX as usize,
-            false => 0,
-        };
+        let passed_max = if level >= Level::Tasks { EXPIRE_MAX as usize } else { 0 };
         let mut next = self.arrivals.starting_at(from).take(1 + passed_max);
         next.find(|(_, offset)| !self.is_unsorted(*offset) || self.leases.get(*offset).is_some())
     }
@@ -55,9 +52,10 @@ impl Subscription {
     ) -> Option<DeadReason> {
         let ms = self.redriven_lifetime_ms(topic)?;
         let has_passed = self.arrivals.get(offset)?.plus_ms(ms) <= now;
-        has_passed.then_some(match topic.config.ttl_ms == Some(ms) {
-            true => DeadReason::Expired,
-            false => DeadReason::MaxAge,
+        has_passed.then_some(if topic.config.ttl_ms == Some(ms) {
+            DeadReason::Expired
+        } else {
+            DeadReason::MaxAge
         })
     }
 }

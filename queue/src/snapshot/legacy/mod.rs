@@ -54,9 +54,10 @@ impl Queue {
             OVERRIDES => self.migrate_overrides(TopicId(entity), decode(id, bytes)?)?,
             DEAD_LETTERS => self.migrate_dead_letters(TopicId(entity), decode(id, bytes)?)?,
             _ => {
-                let rows = match retry_deltas::is_page(bytes) {
-                    true => retry_deltas::read(bytes).collect(),
-                    false => retry_list::read(bytes),
+                let rows = if retry_deltas::is_page(bytes) {
+                    retry_deltas::read(bytes).collect()
+                } else {
+                    retry_list::read(bytes)
                 };
                 let rows = rows.ok_or(RestoreError::Chunk { chunk: id })?;
                 self.migrate_retries(SubscriptionId(entity), rows)?;

@@ -178,9 +178,10 @@ impl<'a> Reader<'a> {
     fn are_columns_valid(&self) -> bool {
         let state = self.columns[STATE];
         let fits = |column: usize| u32::try_from(self.columns[column]).is_ok();
-        let is_failure_valid = match self.has(HAS_FAILED) {
-            true => fits(CODE),
-            false => state >> KIND_SHIFT == 0 && self.columns[BEFORE] == 0,
+        let is_failure_valid = if self.has(HAS_FAILED) {
+            fits(CODE)
+        } else {
+            state >> KIND_SHIFT == 0 && self.columns[BEFORE] == 0
         };
         let are_overrides_valid =
             u16::try_from(self.columns[OVERRIDE_ATTEMPTS]).is_ok() && fits(OVERRIDE_BACKOFF);

@@ -155,9 +155,10 @@ impl BulkAction {
         status.skipped = self.skipped;
         let found = self.changed.saturating_add(self.skipped);
         status.total = self.counted.max(found).min(self.plan.limit.unwrap_or(u64::MAX));
-        let [done, all] = match found < self.counted {
-            true => [found, self.counted],
-            false => [self.next, self.end].map(|at| at.saturating_sub(self.first)),
+        let [done, all] = if found < self.counted {
+            [found, self.counted]
+        } else {
+            [self.next, self.end].map(|at| at.saturating_sub(self.first))
         };
         let percent = (done.saturating_mul(100) / all.max(1)).min(100) as u32;
         (status.state, status.percent) = match (self.is_running(), self.is_cancelled) {

@@ -52,10 +52,8 @@ impl Row for DeadLetter {
         let dead_at = input.fixed()?;
         let index = LogIndex(input.number()?);
         let record = input.number()?;
-        let first_attempt_at = match input.value()? {
-            true => Some(Timestamp(input.difference(dead_at)?)),
-            false => None,
-        };
+        let first_attempt_at =
+            if input.value()? { Some(Timestamp(input.difference(dead_at)?)) } else { None };
         let body_distance = input.difference(0)?;
         let source_offset = input.fixed()?;
         Some(Self {

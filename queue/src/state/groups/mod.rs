@@ -104,9 +104,10 @@ impl Groups {
     pub fn edit_link(&mut self, place: Place, edit: impl FnOnce(&mut Link)) {
         let mut link = self.link(place).unwrap_or_default();
         edit(&mut link);
-        match link == Link::default() {
-            true => drop(self.links.remove(place)),
-            false => self.links.insert(place, link),
+        if link == Link::default() {
+            drop(self.links.remove(place))
+        } else {
+            self.links.insert(place, link)
         }
     }
 
@@ -166,9 +167,10 @@ impl Groups {
 
     /// Returns when a step will next have work, which may be in the past.
     pub fn next_due(&self) -> Option<Timestamp> {
-        match self.reviews.is_empty() {
-            true => self.agenda.first_in(..).map(|(at, _)| at),
-            false => Some(Timestamp(0)),
+        if self.reviews.is_empty() {
+            self.agenda.first_in(..).map(|(at, _)| at)
+        } else {
+            Some(Timestamp(0))
         }
     }
 }

@@ -286,10 +286,7 @@ fn encode_rest<T: Serialize + Default + PartialEq>(rest: &T, out: &mut Vec<u8>) 
 }
 
 fn decode_rest<'a, T: Deserialize<'a> + Default>(input: &mut Decoder<'a>) -> Option<T> {
-    match input.0.is_empty() {
-        true => Some(T::default()),
-        false => input.value(),
-    }
+    if input.0.is_empty() { Some(T::default()) } else { input.value() }
 }
 
 /// The memory of a text besides its bytes: the counts of an `Arc`, and the allocator's overhead.

@@ -234,9 +234,10 @@ impl OffsetSet {
             let key = start / CHUNK;
             let run_end = one.next_absent(start).min(other.next_absent(start));
             at = run_end.max((key + 1).saturating_mul(CHUNK));
-            match run_end == at {
-                true => _ = self.insert_range(start, run_end),
-                false => self.insert_mask(key, one.mask(key) & other.mask(key)),
+            if run_end == at {
+                _ = self.insert_range(start, run_end)
+            } else {
+                self.insert_mask(key, one.mask(key) & other.mask(key))
             }
         }
     }
@@ -661,9 +662,10 @@ mod tests {
             }
             let [mut all, set, minus] = sets;
             let mut expected = OffsetSet::default();
-            for at in (0..7 * CHUNK).filter(|at| match (start..end).contains(at) {
-                true => set.contains(*at) && !minus.contains(*at),
-                false => all.contains(*at),
+            for at in (0..7 * CHUNK).filter(|at| if (start..end).contains(at) {
+                set.contains(*at) && !minus.contains(*at)
+            } else {
+                all.contains(*at)
             }) {
                 expected.insert(at);
             }

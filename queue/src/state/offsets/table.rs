@@ -21,9 +21,10 @@ impl<V: Row, H: Holder<V>> OffsetTable<V, H> {
     }
 
     pub fn insert(&mut self, offset: u64, value: H) {
-        match self.offsets.insert(offset) {
-            true => self.table.insert_new(offset, value),
-            false => self.table.replace(offset, value),
+        if self.offsets.insert(offset) {
+            self.table.insert_new(offset, value)
+        } else {
+            self.table.replace(offset, value)
         }
     }
 

@@ -39,10 +39,7 @@ impl Grace {
     /// Returns when a run of timed leases runs out.
     fn deadline(self, run: &LeaseRun) -> Option<Timestamp> {
         let Term { taken_at, deadline } = run.term?;
-        Some(match taken_at < self.taken_before {
-            true => deadline.max(self.until),
-            false => deadline,
-        })
+        Some(if taken_at < self.taken_before { deadline.max(self.until) } else { deadline })
     }
 }
 

@@ -353,9 +353,10 @@ impl Subscription {
     /// Returns the first run of unfinished messages among `offsets`.
     pub fn next_unfinished_run(&self, offsets: Range<u64>) -> Option<Range<u64>> {
         let first = Some(self.next_unfinished(offsets.start)).filter(|at| *at < offsets.end)?;
-        let end = match first < self.ack_floor {
-            true => first + 1,
-            false => self.done.next_present(first).unwrap_or(u64::MAX),
+        let end = if first < self.ack_floor {
+            first + 1
+        } else {
+            self.done.next_present(first).unwrap_or(u64::MAX)
         };
         Some(first..end.min(offsets.end))
     }

@@ -63,9 +63,10 @@ impl Subscription {
             && self.orders_replays()
             && is_in_progress
             && (self.is_serial() || self.follows_replayed_member(offset));
-        let frees_key = match is_in_progress {
-            true => is_overtaken && self.holder_of(offset).is_some_and(|(at, _)| at == offset),
-            false => self.precedes_take(offset),
+        let frees_key = if is_in_progress {
+            is_overtaken && self.holder_of(offset).is_some_and(|(at, _)| at == offset)
+        } else {
+            self.precedes_take(offset)
         };
         let is_running_sibling =
             || self.siblings.contains(offset) && self.leases.get(offset).is_some();

@@ -96,9 +96,10 @@ impl Coalesced {
 
     /// Adds a message whose other terms are not kept.
     pub fn insert_lineage(&mut self, offset: u64, lineage: Lineage) {
-        match lineage.sent_as == offset {
-            true => self.insert_key(offset, lineage.key, Origin::Operator),
-            false => self.insert_copy(offset, lineage),
+        if lineage.sent_as == offset {
+            self.insert_key(offset, lineage.key, Origin::Operator)
+        } else {
+            self.insert_copy(offset, lineage)
         }
     }
 

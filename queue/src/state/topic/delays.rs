@@ -135,9 +135,10 @@ impl Delays {
 
     /// Counts the entries that are due by `now`.
     pub fn ready_count(&self, now: Timestamp) -> u64 {
-        match self.head.is_some_and(|head| head <= now) {
-            true => self.by_due.count(..=(now, u64::MAX)),
-            false => 0,
+        if self.head.is_some_and(|head| head <= now) {
+            self.by_due.count(..=(now, u64::MAX))
+        } else {
+            0
         }
     }
 

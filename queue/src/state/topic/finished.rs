@@ -163,9 +163,10 @@ impl Topic {
 
     /// Returns whether a published message is retained or was finished recently.
     pub fn remembers(&self, offset: u64) -> bool {
-        match offset < self.first {
-            true => self.finished.all.contains(offset),
-            false => !self.reclaimed.contains(offset),
+        if offset < self.first {
+            self.finished.all.contains(offset)
+        } else {
+            !self.reclaimed.contains(offset)
         }
     }
 

@@ -268,9 +268,10 @@ impl Topic {
         let base = self.next;
         let part = |limit: u64| (limit / ROW_LIMIT_DIVISOR).max(ROW_BYTES_MIN);
         let ledger = self.ledger.as_mut();
-        let row_bytes = match ledger.is_some_and(|it| std::mem::take(&mut it.head.has_return)) {
-            true => 0,
-            false => self.config.max_bytes.map_or(u64::MAX, part),
+        let row_bytes = if ledger.is_some_and(|it| std::mem::take(&mut it.head.has_return)) {
+            0
+        } else {
+            self.config.max_bytes.map_or(u64::MAX, part)
         };
         let aliases = &self.aliases;
         let changed = self.index.push(base, bytes, timestamp, row_bytes, aliases);

@@ -146,10 +146,7 @@ impl Sizes {
     /// Returns the blocks whose chunks overlap `offsets`, with their keys.
     pub fn blocks(&self, offsets: Range<u64>) -> impl Iterator<Item = (u64, &Block)> {
         let first = offsets.start / CHUNK;
-        let end = match offsets.is_empty() {
-            true => first,
-            false => offsets.end.div_ceil(CHUNK),
-        };
+        let end = if offsets.is_empty() { first } else { offsets.end.div_ceil(CHUNK) };
         let blocks = self.blocks.range(first..end);
         blocks.map(|(key, block)| (*key, block))
     }

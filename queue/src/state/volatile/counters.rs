@@ -67,10 +67,8 @@ pub const FAILURE_CODES_MAX: usize = 1_000;
 impl Counters {
     pub(crate) fn failed(&mut self, kind: FailureKind, code: u32) {
         let is_full = self.failures.len() >= FAILURE_CODES_MAX;
-        let code = match self.failures.contains_key(&(kind, code)) || !is_full {
-            true => code,
-            false => u32::MAX,
-        };
+        let code =
+            if self.failures.contains_key(&(kind, code)) || !is_full { code } else { u32::MAX };
         *self.failures.entry((kind, code)).or_default() += 1;
     }
 

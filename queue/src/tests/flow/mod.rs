@@ -44,9 +44,10 @@ impl Rig {
             let got = self.run();
             for one in &got {
                 seen.push((self.now.ms_since(start), one.offset));
-                match succeeds(one.offset) {
-                    true => self.ack(sub, 1, one.offset, one.delivery),
-                    false => self.nack(sub, 1, one.offset, one.delivery),
+                if succeeds(one.offset) {
+                    self.ack(sub, 1, one.offset, one.delivery)
+                } else {
+                    self.nack(sub, 1, one.offset, one.delivery)
                 };
             }
             match self.queue.next_wakeup(self.now) {

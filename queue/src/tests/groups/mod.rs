@@ -207,9 +207,10 @@ impl Flows {
         let mut offsets = Vec::new();
         while let leases @ [_, ..] = &self.take(line)[..] {
             for &lease in leases {
-                match failing.contains(&lease.offset.0) {
-                    true => self.reject(line, lease),
-                    false => self.ack(line, lease),
+                if failing.contains(&lease.offset.0) {
+                    self.reject(line, lease)
+                } else {
+                    self.ack(line, lease)
                 }
                 offsets.push(lease.offset.0);
             }

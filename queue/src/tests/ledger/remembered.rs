@@ -191,9 +191,10 @@ fn a_purge_or_the_removal_of_the_rule_ends_a_history() {
         let mut case = Case::with_history();
         case.publish("a");
         case.consume(1, None);
-        match is_purge {
-            true => _ = case.rig.apply(&Record::TopicPurge { topic: case.topic }),
-            false => case.set_history(0),
+        if is_purge {
+            _ = case.rig.apply(&Record::TopicPurge { topic: case.topic })
+        } else {
+            case.set_history(0)
         }
         assert!(!case.keeps_body(0));
         assert_eq!((case.runs(), case.searched()), (0, vec![]));

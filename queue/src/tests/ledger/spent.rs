@@ -177,9 +177,10 @@ fn a_copy_and_its_earlier_forms_go_when_it_is_removed_or_its_history_ends() {
         }
         assert_eq!(case.consume(1, None), [3]);
         assert_eq!(case.rig.queue.removed_runs(case.topic, 0..4, 9), []);
-        match is_removed {
-            true => case.remove_acked(case.sub),
-            false => case.pass(2 * HOUR_MS),
+        if is_removed {
+            case.remove_acked(case.sub)
+        } else {
+            case.pass(2 * HOUR_MS)
         }
         let queue = &case.rig.queue;
         assert_eq!(queue.removed_runs(case.topic, 0..4, 9).pop(), Some(1..4));

@@ -37,9 +37,10 @@ impl Rig {
     fn finish_next(&mut self, sub: SubscriptionId, is_acked: bool) {
         self.consumer(sub, 1, 1);
         let got = self.run()[0];
-        match is_acked {
-            true => self.ack(sub, 1, got.offset, got.delivery),
-            false => self.settle(sub, 1, got.offset, got.delivery, reject()),
+        if is_acked {
+            self.ack(sub, 1, got.offset, got.delivery)
+        } else {
+            self.settle(sub, 1, got.offset, got.delivery, reject())
         };
         self.end(1);
     }

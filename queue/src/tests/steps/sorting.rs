@@ -138,9 +138,10 @@ fn a_stream_passes_very_many_unseen_dead_letters_without_visiting_each() {
         let session = SessionId(2);
         let next = Offset(LETTERS - 7);
         let to = StartPosition::At(next);
-        let record = match is_commit {
-            true => Record::Commit { subscription, session, next },
-            false => Record::SubscriptionSeek { subscription, to },
+        let record = if is_commit {
+            Record::Commit { subscription, session, next }
+        } else {
+            Record::SubscriptionSeek { subscription, to }
         };
         let work = rig.work_of(|rig| drop(rig.apply(&record)));
         assert!(work < LETTERS / 2, "{work}");

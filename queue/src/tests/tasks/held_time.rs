@@ -29,9 +29,10 @@ impl Shop {
         for _ in 0..ms / tick_ms {
             while let taken @ [_, ..] = &self.take(64)[..] {
                 for &offset in taken {
-                    match is_down(&self.published[offset as usize].key) {
-                        true => self.fail(offset, DOWN),
-                        false => self.ack(offset),
+                    if is_down(&self.published[offset as usize].key) {
+                        self.fail(offset, DOWN)
+                    } else {
+                        self.ack(offset)
                     }
                 }
             }

@@ -182,9 +182,10 @@ fn a_failing_job_that_finishes_a_step_or_releases_itself_ends_the_hold() {
         let [probe] = shop.take(8)[..] else {
             panic!("one job probes");
         };
-        match is_step {
-            true => shop.save(probe, SavedValue::new("a", "1").step()),
-            false => shop.release(probe, Some(MINUTE_MS)),
+        if is_step {
+            shop.save(probe, SavedValue::new("a", "1").step())
+        } else {
+            shop.release(probe, Some(MINUTE_MS))
         }
         assert_eq!(shop.status("call").outage, None);
         assert_eq!(shop.take(8).len(), SLOTS / 2);

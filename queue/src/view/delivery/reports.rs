@@ -52,9 +52,10 @@ impl Queue {
     fn stacks(&self, sub: &Subscription, offset: u64) -> Stacks {
         let is_remembered =
             self.topics.get(&sub.topic).is_some_and(|topic| topic.remembers(offset));
-        let mut stacks = match is_remembered || !sub.is_finished(offset) {
-            true => sub.history.reports.stacks(offset),
-            false => Stacks::default(),
+        let mut stacks = if is_remembered || !sub.is_finished(offset) {
+            sub.history.reports.stacks(offset)
+        } else {
+            Stacks::default()
         };
         for (text, times) in sub.history.reports.fatal_stack(offset).0 {
             for at in times {

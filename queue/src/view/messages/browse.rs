@@ -95,9 +95,10 @@ fn next_attempt(sub: &Subscription, topic: &Topic, offset: u64, now: Timestamp) 
     let retry = sub.retries.get(offset);
     let retry = retry.as_deref();
     let due = retry.map_or_else(|| topic.delays.get(offset), |retry| retry.due());
-    let is_expired = match retry.is_some_and(|retry| retry.redrives() > 0) {
-        true => sub.redriven_expiry(offset, topic, now).is_some(),
-        false => offset < sub.age_floor || topic.is_expired(offset, now),
+    let is_expired = if retry.is_some_and(|retry| retry.redrives() > 0) {
+        sub.redriven_expiry(offset, topic, now).is_some()
+    } else {
+        offset < sub.age_floor || topic.is_expired(offset, now)
     };
     let is_ready = !is_expired && due.is_none_or(|due| due <= now);
     is_ready.then(|| retry.map_or(0, |retry| retry.failures) + 1)

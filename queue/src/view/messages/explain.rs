@@ -103,9 +103,10 @@ impl Queue {
                 "millpond message run-now {} {} --offset {offset}",
                 topic.name, sub.name
             ));
-            let expiry = match sub.has_expired(offset, topic, now.plus_ms(ms)) {
-                true => ", but it expires before then",
-                false => "",
+            let expiry = if sub.has_expired(offset, topic, now.plus_ms(ms)) {
+                ", but it expires before then"
+            } else {
+                ""
             };
             let deferred = sub.dispatch.deferred_code.filter(|_| sub.rules.is_push());
             let cause = deferred.map_or_else(String::new, |code| {
@@ -122,9 +123,10 @@ impl Queue {
                 Some(Wait::Misfit { .. }) => "a worker could not run it, and it is offered again",
                 Some(Wait::Postponed | Wait::Parts) | None => "its delay ends",
             };
-            let (code, cause) = match retry.is_some_and(Retry::is_retrying) {
-                true => ("backoff", &*cause),
-                false => ("delayed", ""),
+            let (code, cause) = if retry.is_some_and(Retry::is_retrying) {
+                ("backoff", &*cause)
+            } else {
+                ("delayed", "")
             };
             let text = format!("{text} in {seconds} s{expiry}{cause}");
             reasons.push(reason(code, text, run_now));

@@ -71,13 +71,14 @@ impl Queue {
         // Where every message is a candidate, reading the runs in turn is quicker than looking up each.
         let reads_all = jobs.finds_all_below(end);
         loop {
-            let run = match reads_all {
-                true => runs.next().map(|(run, cause)| (run, Some(cause))),
-                false => jobs.last_below(end).map(|last| {
+            let run = if reads_all {
+                runs.next().map(|(run, cause)| (run, Some(cause)))
+            } else {
+                jobs.last_below(end).map(|last| {
                     let run = sub.is_finished(last).then(|| sub.history.retained.up_to(last));
                     let run = run.flatten().map(|(run, cause)| (run, Some(cause)));
                     run.unwrap_or_else(|| (backlog_up_to(sub, last), None))
-                }),
+                })
             };
             let Some((run, cause)) = run.filter(|(run, _)| run.end > lowest) else {
                 return Some((page, unread));
@@ -268,12 +269,11 @@ fn why_not_kept(sub: &Subscription, topic: &Topic) -> Option<WaitReason> {
 fn why_unknown(sub: &Subscription, topic: &Topic, offset: u64) -> WaitReason {
     // A trimmed message may be remembered only because it has returned to another subscription since.
     let is_retained = offset >= topic.first && topic.remembers(offset);
-    why_not_kept(sub, topic).unwrap_or_else(|| match is_retained {
-        true => {
+    why_not_kept(sub, topic).unwrap_or_else(|| {
+        if is_retained {
             let text = "it was finished before its history was kept";
             reason("not_recorded", text, None)
-        }
-        false => {
+        } else {
             let text = "the topic no longer retains this message, and its history went with it";
             reason("not_retained", text, None)
         }

@@ -40,9 +40,10 @@ impl Queue {
         };
         let id = subscription.and_then(|name| self.subscription_id(topic, name));
         let sub = id.and_then(|id| self.subscriptions.get(&id));
-        match sub.is_some_and(|sub| !sub.is_finished(offset.0) || sub.dead.contains(offset.0)) {
-            true => offset,
-            false => copy.1,
+        if sub.is_some_and(|sub| !sub.is_finished(offset.0) || sub.dead.contains(offset.0)) {
+            offset
+        } else {
+            copy.1
         }
     }
 

@@ -98,9 +98,10 @@ impl Queue {
         };
         let end = last.0.saturating_add(1).min(topic.next);
         let max = max.clamp(1, STORED_SLICE_MAX);
-        let (start, messages) = match end > topic.first {
-            true => self.unreclaimed_slice(topic, end, max),
-            false => self.trimmed_slice(topic, end, max),
+        let (start, messages) = if end > topic.first {
+            self.unreclaimed_slice(topic, end, max)
+        } else {
+            self.trimmed_slice(topic, end, max)
         };
         let rest = self.unsearched(topic, start);
         StoredSlice { messages, rest }

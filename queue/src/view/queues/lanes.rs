@@ -301,11 +301,10 @@ pub(super) fn lanes_stalled(
     } else if sub.has_unsorted(topic) {
         Some(SORTING)
     } else if lanes.rates.has_rests() && lanes.turn_count() == 0 {
-        Some(match lanes.layout.is_ordered {
-            true => {
-                "every ready message waits for the rate limit of its key, or behind another message"
-            }
-            false => "every key with ready messages is at its rate limit",
+        Some(if lanes.layout.is_ordered {
+            "every ready message waits for the rate limit of its key, or behind another message"
+        } else {
+            "every key with ready messages is at its rate limit"
         })
     } else if lanes.layout.is_ordered && sub.leases.count() == 0 {
         Some("every ready message waits behind another message of its key")

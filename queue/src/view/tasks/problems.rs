@@ -154,9 +154,10 @@ fn causes(kind: TaskProblemKind) -> &'static [TaskProblemKind] {
 
 fn outage(status: &TaskStatus, now: Timestamp) -> Option<TaskProblem> {
     let outage = status.outage.as_ref()?;
-    let cost = match outage.free_until > now {
-        true => "its jobs wait at no cost",
-        false => "the jobs that have been failing for outage_max use their attempts",
+    let cost = if outage.free_until > now {
+        "its jobs wait at no cost"
+    } else {
+        "the jobs that have been failing for outage_max use their attempts"
     };
     let summary = format!("has an outage, and {cost}");
     let found = problem(TaskProblemKind::Outage, summary, Some(outage.since));

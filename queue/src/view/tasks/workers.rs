@@ -28,10 +28,7 @@ impl Queue {
         let (sub, topic) = self.subscription_and_topic(id)?;
         let workers = &sub.dispatch.workers;
         let task = call.task.as_deref();
-        let registered = match call.lost {
-            true => workers.lost(now),
-            false => workers.alive(now).collect(),
-        };
+        let registered = if call.lost { workers.lost(now) } else { workers.alive(now).collect() };
         let wanted =
             registered.into_iter().filter(|worker| task.is_none_or(|task| worker.has_task(task)));
         let mut all = Vec::from_iter(

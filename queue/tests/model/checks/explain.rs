@@ -149,14 +149,10 @@ impl Model {
     fn own_reasons(&self, sub: &Sub, at: u64, now: Timestamp) -> [Truth; 5] {
         let item = &sub.items[at as usize];
         let is_early = is_before(now, self.available(sub, at).unwrap());
-        let (delayed, backoff) = match item.is_retrying {
-            true => (Some(false), is_early),
-            false => (is_early, Some(false)),
-        };
-        let expired = match self.is_trim_pending(sub.topic, at) {
-            true => None,
-            false => self.outlived(sub, at, now),
-        };
+        let (delayed, backoff) =
+            if item.is_retrying { (Some(false), is_early) } else { (is_early, Some(false)) };
+        let expired =
+            if self.is_trim_pending(sub.topic, at) { None } else { self.outlived(sub, at, now) };
         [
             ("delayed", delayed),
             ("backoff", backoff),

@@ -227,9 +227,10 @@ impl Model {
         );
         let config = &self.subs[&session.sub].config;
         let held = self.applied_leases(id);
-        let gone = match session.attached {
-            true => session.seen().plus_ms(config.lease_ms) <= now && !held.is_empty(),
-            false => session.since.plus_ms(SESSION_GRACE_MS) <= now,
+        let gone = if session.attached {
+            session.seen().plus_ms(config.lease_ms) <= now && !held.is_empty()
+        } else {
+            session.since.plus_ms(SESSION_GRACE_MS) <= now
         };
         assert!(ends || !gone, "{id:?} should have ended by {now:?}: {session:?}");
         if ends || !session.attached {

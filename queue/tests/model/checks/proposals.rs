@@ -292,9 +292,10 @@ impl Model {
         let ends = |record: &Record<'_>| matches!(record, Record::SessionEnd { session: other, .. } if *other == session);
         assert!(!self.pending.iter().any(ends), "{session:?} is ended twice");
         let lease_ms = self.subs[&known.sub].config.lease_ms;
-        let over = match known.attached {
-            true => known.alive.plus_ms(lease_ms),
-            false => known.since.plus_ms(SESSION_GRACE_MS),
+        let over = if known.attached {
+            known.alive.plus_ms(lease_ms)
+        } else {
+            known.since.plus_ms(SESSION_GRACE_MS)
         };
         assert!(over <= now, "{session:?} is ended at {now:?}, before {over:?}: {known:?}");
         let reported: BTreeSet<u64> = begun
@@ -344,9 +345,10 @@ impl Model {
                         let known = &self.sessions[session];
                         // After a resume, the core does not know which older leases were started, so either timeout may
                         // apply.
-                        let over = match known.resumed > handed {
-                            true => handed.plus_ms(processing.min(ms)),
-                            false => handed.plus_ms(ms),
+                        let over = if known.resumed > handed {
+                            handed.plus_ms(processing.min(ms))
+                        } else {
+                            handed.plus_ms(ms)
                         };
                         assert!(over <= now, "{lease:?} may be held until {over:?}, not {now:?}");
                     }

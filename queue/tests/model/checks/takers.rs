@@ -31,9 +31,10 @@ impl Model {
     /// Returns when a take must end, unless it waits for a timeout.
     pub fn latest_end(&self, waiting: &WaitingTake) -> Timestamp {
         let until = waiting.taker.until;
-        match self.leases_suspended {
-            true => until.max(waiting.deferred_at.plus_ms(SUSPENDED_SLACK_MS)),
-            false => until,
+        if self.leases_suspended {
+            until.max(waiting.deferred_at.plus_ms(SUSPENDED_SLACK_MS))
+        } else {
+            until
         }
     }
 
@@ -162,10 +163,7 @@ impl Model {
 
     /// Returns the messages that a take would certainly get now.
     fn deliverable(&self, sub: &Sub, now: Timestamp) -> Vec<u64> {
-        match self.delivers(sub, now) {
-            true => self.waiting(sub, now),
-            false => Vec::new(),
-        }
+        if self.delivers(sub, now) { self.waiting(sub, now) } else { Vec::new() }
     }
 
     /// Checks that only overdue leases time out. A native one is charged, unless a restart kept its client away.

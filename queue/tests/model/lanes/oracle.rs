@@ -254,9 +254,10 @@ impl Sub {
         self.follow_rules(core);
         match record {
             Record::SubscriptionSeek { subscription, to } if *subscription == self.id => {
-                match core.has_level(Level::Causes) {
-                    true => self.follow_seek(core, *to),
-                    false => self.start_over(),
+                if core.has_level(Level::Causes) {
+                    self.follow_seek(core, *to)
+                } else {
+                    self.start_over()
                 }
             }
             Record::Lanes(lanes) if **lanes == (LaneRecord::Wake { subscription: self.id }) => {
@@ -328,10 +329,8 @@ impl Sub {
                 Message { is_overtaken: false, was_handed_out: false, has_passed: true, ..after };
         }
         let is_passed = |it: Message| it.is_sorted && !it.is_behind_replay;
-        let has_entered = match after.is_unfinished() {
-            true => is_passed(after),
-            false => !before.label.is_corrupt,
-        };
+        let has_entered =
+            if after.is_unfinished() { is_passed(after) } else { !before.label.is_corrupt };
         if may_enter
             && before.is_unfinished()
             && !before.was_handed_out

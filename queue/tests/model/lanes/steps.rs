@@ -148,12 +148,13 @@ impl World {
 
     /// Creates a subscription and gives it a consumer, unless the queue refuses the rules.
     pub fn subscribe(&mut self, topic: TopicId, name: &'static str, kind: u8, shape: u8) {
-        let rules = match kind < ORDERED_KINDS {
-            true => SubscriptionRules::new().order_by_key(true).block_key_on_dead(kind % 2 == 1),
-            false => SubscriptionRules::new()
+        let rules = if kind < ORDERED_KINDS {
+            SubscriptionRules::new().order_by_key(true).block_key_on_dead(kind % 2 == 1)
+        } else {
+            SubscriptionRules::new()
                 .priorities(kind & 1 != 0)
                 .fair(kind & 2 != 0)
-                .max_in_flight_per_key([0, 0, 1, 2][usize::from(kind / 64)]),
+                .max_in_flight_per_key([0, 0, 1, 2][usize::from(kind / 64)])
         };
         let create = Record::SubscriptionCreate {
             topic,
@@ -356,9 +357,10 @@ impl World {
             2 | 3 => Change::Reschedule(self.now.plus_ms(u64::from(c) * 10)),
             _ => Change::DeadLetter { operator },
         };
-        let collection = match b % 6 < 4 && b >= 192 {
-            true => Collection::Delayed(self.topic),
-            false => Collection::Subscription(id),
+        let collection = if b % 6 < 4 && b >= 192 {
+            Collection::Delayed(self.topic)
+        } else {
+            Collection::Subscription(id)
         };
         let may_run = self.core.has_level(Level::Accounting) && b < 96;
         let change = match change {

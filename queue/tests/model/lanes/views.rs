@@ -21,9 +21,10 @@ impl Sub {
             let is_holder = self.holders.get(&key) == Some(&offset);
             let awaits_lease = *leases.end() > 0 && !(is_holder && self.may_holder_pass);
             let is_behind = self.next_in_order(key) != Some(offset) || awaits_lease;
-            let is_at_limit = match reasons.contains("key_limit") {
-                true => *leases.end() >= self.key_limit(),
-                false => *leases.start() >= self.key_limit(),
+            let is_at_limit = if reasons.contains("key_limit") {
+                *leases.end() >= self.key_limit()
+            } else {
+                *leases.start() >= self.key_limit()
             };
             for (code, is_true) in [
                 ("unsorted", self.sorts() && !is_sorted),

@@ -272,9 +272,10 @@ impl Model {
         let subs = self.subs_of(id);
         let has_done = |id: &SubscriptionId| {
             let sub = &self.subs[id];
-            match sub.is_queue() {
-                true => matches!(sub.items[offset as usize].state, State::Acked | State::Gone),
-                false => offset < sub.committed || sub.gone.contains(&offset),
+            if sub.is_queue() {
+                matches!(sub.items[offset as usize].state, State::Acked | State::Gone)
+            } else {
+                offset < sub.committed || sub.gone.contains(&offset)
             }
         };
         !subs.is_empty() && !self.is_unhandled(id, offset) && subs.iter().all(has_done)
@@ -516,9 +517,10 @@ impl Model {
         let subs = self.subs_of(topic);
         let one_wants = |id: &SubscriptionId| {
             let sub = &self.subs[id];
-            match sub.is_queue() {
-                true => counts(&sub.items[offset as usize]),
-                false => sub.committed <= offset && !sub.gone.contains(&offset),
+            if sub.is_queue() {
+                counts(&sub.items[offset as usize])
+            } else {
+                sub.committed <= offset && !sub.gone.contains(&offset)
             }
         };
         self.is_unhandled(topic, offset) || subs.iter().any(one_wants)

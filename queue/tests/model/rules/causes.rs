@@ -114,9 +114,10 @@ impl Model {
 
 impl Sub {
     fn awaits(&self, at: u64) -> bool {
-        match self.is_queue() {
-            true => !self.items[at as usize].is_finished(),
-            false => at >= self.committed && !self.gone.contains(&at),
+        if self.is_queue() {
+            !self.items[at as usize].is_finished()
+        } else {
+            at >= self.committed && !self.gone.contains(&at)
         }
     }
 

@@ -183,9 +183,10 @@ impl Model {
             (item.is_waiting() && item.is_untried(), is_delayed)
         });
         let all: BTreeSet<_> = all.collect();
-        match all.contains(&(true, false)) {
-            true => (!all.contains(&(false, true))).then_some(true),
-            false => Some(false),
+        if all.contains(&(true, false)) {
+            (!all.contains(&(false, true))).then_some(true)
+        } else {
+            Some(false)
         }
     }
 
@@ -240,10 +241,7 @@ impl Model {
             if opens {
                 sub.open_breaker(now);
             }
-            self.reached.insert(match opens {
-                true => Rule::OpenedByCode,
-                false => Rule::OpenerCharged,
-            });
+            self.reached.insert(if opens { Rule::OpenedByCode } else { Rule::OpenerCharged });
             return opens;
         }
         let position = sub.breaker.delivered.iter().rposition(|it| *it == lease);

@@ -155,9 +155,10 @@ impl Model {
             return false;
         }
         let letter = self.take_letter(sub.topic, at, applied).unwrap();
-        match self.subs.contains_key(&letter.sub) {
-            true => self.revive(letter.sub, &letter, applied),
-            false => self.copy(letter.topic, &letter, applied),
+        if self.subs.contains_key(&letter.sub) {
+            self.revive(letter.sub, &letter, applied)
+        } else {
+            self.copy(letter.topic, &letter, applied)
         }
         self.reached.insert(Rule::MovedBack);
         true

@@ -660,9 +660,10 @@ impl Model {
         delay_ms: Option<u64>,
         applied: &Observed<'_>,
     ) {
-        match self.is_spared(id, offset, None, applied.stamp) {
-            true => self.spare(id, offset, delay_ms, applied),
-            false => self.count_release(id, offset, delay_ms, applied),
+        if self.is_spared(id, offset, None, applied.stamp) {
+            self.spare(id, offset, delay_ms, applied)
+        } else {
+            self.count_release(id, offset, delay_ms, applied)
         }
     }
 

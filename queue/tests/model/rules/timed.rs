@@ -361,9 +361,10 @@ impl Model {
             let failures = self.item(id, offset).failures;
             let is_last = failures + 1 >= self.max_attempts(&self.subs[&id], offset);
             let is_excused = is_last && term.is_batch;
-            match is_excused {
-                true => self.count_release(id, offset, None, applied),
-                false => self.fail(id, offset, FailureKind::ProcessingTimeout, 0, None, applied),
+            if is_excused {
+                self.count_release(id, offset, None, applied)
+            } else {
+                self.fail(id, offset, FailureKind::ProcessingTimeout, 0, None, applied)
             }
             let item = self.item(id, offset);
             if is_excused || item.failures > failures {

@@ -32,9 +32,10 @@ async fn main() -> anyhow::Result<()> {
     let Some(client) = shutdown.or(until_ok(connect)).await else {
         return Ok(());
     };
-    match PLAN.apps.is_empty() {
-        true => topics::run(&client, &shutdown).await?,
-        false => tasks::run(&client, &shutdown).await?,
+    if PLAN.apps.is_empty() {
+        topics::run(&client, &shutdown).await?
+    } else {
+        tasks::run(&client, &shutdown).await?
     }
     if let Err(error) = client.close().await {
         eprintln!("some messages were not stored: {error}");

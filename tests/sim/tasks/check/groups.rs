@@ -134,9 +134,10 @@ impl Groups {
 
     /// Notes a cancel or a retry that is only for the parts of a follow-up.
     pub(super) fn edited(&mut self, job: JobNo, is_cancel: bool, is_accepted: bool) {
-        match is_cancel {
-            true => self.cancelled(job),
-            false => self.redriven(job),
+        if is_cancel {
+            self.cancelled(job)
+        } else {
+            self.redriven(job)
         }
         if let Some(group) = self.all.get_mut(&job).filter(|_| !is_accepted) {
             group.owed.clear();

@@ -35,9 +35,10 @@ impl Witness {
         };
         let body = self.queue.body_of(topic, Offset(job as u64));
         let newest = copy.present_offset(body, None).0 as JobNo;
-        match newest >= self.jobs.len() && self.state_in(copy, place) == MessageState::Acked {
-            true => Place::Job(newest),
-            false => place,
+        if newest >= self.jobs.len() && self.state_in(copy, place) == MessageState::Acked {
+            Place::Job(newest)
+        } else {
+            place
         }
     }
 

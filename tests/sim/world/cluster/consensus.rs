@@ -60,10 +60,8 @@ impl World {
         if !has_leader {
             self.elect();
         }
-        let wait = match self.is_draining {
-            true => DRAIN_TICK_US,
-            false => self.rng.between(1_000, TICK_US_MAX),
-        };
+        let wait =
+            if self.is_draining { DRAIN_TICK_US } else { self.rng.between(1_000, TICK_US_MAX) };
         self.after(wait, Scheduled::Cluster(Step::Tick));
     }
 
@@ -391,9 +389,10 @@ impl World {
             self.read_entry(shard, purged + 1)?;
         }
         let too_old = log.index_before_last_bytes(self.cluster_plan().catch_up_bytes);
-        let not_needed = match shard.admission().disk_low {
-            true => u64::MAX,
-            false => self.process().slowest.max(too_old.0),
+        let not_needed = if shard.admission().disk_low {
+            u64::MAX
+        } else {
+            self.process().slowest.max(too_old.0)
         };
         let upto = log.purgeable().0.min(not_needed);
         if let Some(id) = self.member().id_at(upto).filter(|_| upto > purged) {

@@ -121,12 +121,13 @@ impl World {
         }
         disk.lose_power();
         let shard = open()?;
-        match shard
+        if shard
             .member_state()
             .is_some_and(|saved| saved.cluster == state.cluster && !saved.is_retired)
         {
-            true => Ok(shard),
-            false => Err("its new identity was not saved".into()),
+            Ok(shard)
+        } else {
+            Err("its new identity was not saved".into())
         }
     }
 }

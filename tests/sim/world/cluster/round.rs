@@ -23,14 +23,15 @@ impl World {
             world.try_member_round(shard)?;
             let process = world.process();
             let is_blocked = !process.unwritten.is_empty() || process.staged.is_some();
-            let wait = match shard.is_waiting() {
-                true => WAIT_US_MAX,
-                false => match shard.wait_us() {
+            let wait = if shard.is_waiting() {
+                WAIT_US_MAX
+            } else {
+                match shard.wait_us() {
                     _ if !world.machine.inbox.is_empty() => 1,
                     _ if is_blocked => WAIT_US_MAX,
                     0 => 1 + world.rng.below(world.plan.delays.round_us),
                     us => us,
-                },
+                }
             };
             world.machine.round_by(world.now + wait);
             world.stats.counts.rounds += 1;
@@ -46,9 +47,10 @@ impl World {
         self.finish_jobs(shard)?;
         self.follow_leadership(shard);
         // A write may take longer than its replication.
-        match self.process().unwritten.is_empty() || self.rng.percent(80) {
-            true => self.write_unwritten(shard)?,
-            false => self.schedule_round(),
+        if self.process().unwritten.is_empty() || self.rng.percent(80) {
+            self.write_unwritten(shard)?
+        } else {
+            self.schedule_round()
         }
         self.apply_committed(shard)?;
         self.install_if_ready(shard)?;

@@ -92,9 +92,10 @@ impl Descriptor {
         let file = File::from(openat(directory, name, flags, Mode::empty())?);
         // The kernel's read-ahead would be wasted on a descriptor for one read.
         advise_random(&file);
-        match file.metadata()?.ino() == inode {
-            true => Ok(Opened::Reopened(file)),
-            false => Err(io::Error::new(io::ErrorKind::NotFound, "the file has been replaced")),
+        if file.metadata()?.ino() == inode {
+            Ok(Opened::Reopened(file))
+        } else {
+            Err(io::Error::new(io::ErrorKind::NotFound, "the file has been replaced"))
         }
     }
 }

@@ -79,10 +79,7 @@ pub async fn wait_for_correction(node: &Node) {
             // The log is ahead of the clocks. If those are all wall clocks, they may not have been set yet.
             Some(choice) => choice.is_certain && choice.is_kept,
         };
-        let support = match is_confirmed {
-            true => Support::Confirmed,
-            false => Support::Provisional,
-        };
+        let support = if is_confirmed { Support::Confirmed } else { Support::Provisional };
         let before = std::mem::replace(&mut node.time.state.lock().support, support);
         if let Some(warning) = node.time.warning().filter(|_| before != support) {
             tracing::warn!("{warning}");

@@ -171,9 +171,10 @@ impl Receiver {
                 staging.remove(&name)?;
                 noted.note();
             }
-            match staged::has_room(&staging.0, needed_bytes) {
-                true => Ok(()),
-                false => Err(io::Error::from(io::ErrorKind::StorageFull)),
+            if staged::has_room(&staging.0, needed_bytes) {
+                Ok(())
+            } else {
+                Err(io::Error::from(io::ErrorKind::StorageFull))
             }
         });
         activity.report(inflow.send, making_room).await??;

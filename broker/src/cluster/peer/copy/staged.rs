@@ -100,9 +100,10 @@ pub(super) fn has_room(storage: &DirStorage, bytes: u64) -> bool {
 
 impl File {
     fn staged_name(&self) -> String {
-        match self.held == self.bytes {
-            true => self.name.clone(),
-            false => format!("{}{}", self.part_prefix(), self.held),
+        if self.held == self.bytes {
+            self.name.clone()
+        } else {
+            format!("{}{}", self.part_prefix(), self.held)
         }
     }
 

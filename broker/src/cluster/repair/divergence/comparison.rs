@@ -49,13 +49,12 @@ impl Comparison {
     pub fn update(&mut self, own: &Digests, view: &View) -> Option<(u64, Vec<String>)> {
         let newest = own.recent.last().map_or(0, |slice| slice.entry);
         self.newest.push_back(newest);
-        let settled_before = match self.newest.len() > SETTLING_UPDATES {
-            true => self.newest.pop_front(),
-            false => None,
-        };
-        let settled = match self.newest.len() == SETTLING_UPDATES {
-            true => settled_before.unwrap_or(0) + 1..self.newest[0] + 1,
-            false => 0..0,
+        let settled_before =
+            if self.newest.len() > SETTLING_UPDATES { self.newest.pop_front() } else { None };
+        let settled = if self.newest.len() == SETTLING_UPDATES {
+            settled_before.unwrap_or(0) + 1..self.newest[0] + 1
+        } else {
+            0..0
         };
         let mut mismatch = None;
         // A peer's report may not say yet that it has diverged, but the earlier slices do.

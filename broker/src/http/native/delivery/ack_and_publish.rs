@@ -37,9 +37,10 @@ pub(crate) async fn run(mut request: ApiRequest) -> Handled {
             ok(&AckedAndPublished { messages: messages.collect(), resent: is_resent })
         }
         AckAndPublishResult::LeaseLost { state, may_be_forgotten } => {
-            let earlier = match may_be_forgotten {
-                true => "; if you have sent it before, the earlier request may have succeeded",
-                false => "",
+            let earlier = if may_be_forgotten {
+                "; if you have sent it before, the earlier request may have succeeded"
+            } else {
+                ""
             };
             let text = format!(
                 "the lease has ended and the message's state is {:?}, so this request published nothing{earlier}",

@@ -274,8 +274,9 @@ fn claimed_key(
 }
 
 fn key_header(key: Bytes, is_unique: bool) -> (String, Bytes) {
-    match is_unique {
-        true => (UNIQUE_KEY_HEADER.to_owned(), key),
-        false => (IDEMPOTENCY_KEY_HEADER.to_owned(), key),
+    if is_unique {
+        (UNIQUE_KEY_HEADER.to_owned(), key)
+    } else {
+        (IDEMPOTENCY_KEY_HEADER.to_owned(), key)
     }
 }

@@ -60,10 +60,7 @@ pub(crate) fn ok_direct(body: &impl Serialize, expected_bytes: usize) -> Handled
     let mut serializer = serde_json::Serializer::with_formatter(&mut text, VerbatimJson);
     body.serialize(&mut serializer).expect("a response has only string keys");
     text.0.push(b'\n');
-    let bytes = match text.0.spilled() {
-        true => text.0.into_vec(),
-        false => text.0.to_vec(),
-    };
+    let bytes = if text.0.spilled() { text.0.into_vec() } else { text.0.to_vec() };
     Ok(respond_with(StatusCode::OK, "application/json", bytes))
 }
 

@@ -74,10 +74,7 @@ pub(crate) async fn counts(request: ApiRequest) -> Handled {
 }
 
 fn room_of(request: &ApiRequest) -> Room {
-    match request.permits.is_crowded() {
-        true => Room::Crowded,
-        false => Room::Ample,
-    }
+    if request.permits.is_crowded() { Room::Crowded } else { Room::Ample }
 }
 
 fn result_text((index, outcome): (usize, Outcome)) -> String {

@@ -98,11 +98,12 @@ impl Call<'_> {
         }
         let allowed =
             target.labels.get(REDRIVE_ALLOW_POLICY).map(|text| RedriveAllowPolicy::parse(text));
-        match allowed.transpose()?.is_none_or(|allowed| allowed.allows(queue)) {
-            true => Ok(()),
-            false => Err(policy.refusal(
+        if allowed.transpose()?.is_none_or(|allowed| allowed.allows(queue)) {
+            Ok(())
+        } else {
+            Err(policy.refusal(
                 "The RedriveAllowPolicy of the dead letter target does not allow this queue.",
-            )),
+            ))
         }
     }
 }

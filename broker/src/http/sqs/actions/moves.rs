@@ -85,9 +85,10 @@ impl Call<'_> {
         let cancelled = match self.administer(CancelMove { at, task: id }).await {
             Err(error) if error.code == ErrorCode::OffsetOutOfRange => {
                 let has_ended = self.moves(&source).await?.iter().any(|view| view.id == id);
-                return Err(match has_ended {
-                    true => SqsError::invalid("Only active tasks can be cancelled."),
-                    false => SqsError::new(Kind::ResourceNotFound, "Task does not exist."),
+                return Err(if has_ended {
+                    SqsError::invalid("Only active tasks can be cancelled.")
+                } else {
+                    SqsError::new(Kind::ResourceNotFound, "Task does not exist.")
                 });
             }
             result => result.map_err(|error| missing("SourceArn")(error.into()))?,

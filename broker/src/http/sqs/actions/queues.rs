@@ -53,10 +53,11 @@ impl Call<'_> {
             described => Some(described?),
         };
         let difference = existing.and_then(|(info, in_force)| {
-            match fifo::is_fifo(&queue, info.is_ordered) == is_fifo {
+            if fifo::is_fifo(&queue, info.is_ordered) == is_fifo {
                 // An operator's native change must not keep the application that made the queue from starting.
-                true => settings.difference(&info.labels).and(settings.difference(&in_force)),
-                false => Some(FIFO_QUEUE),
+                settings.difference(&info.labels).and(settings.difference(&in_force))
+            } else {
+                Some(FIFO_QUEUE)
             }
         });
         if let Some(name) = difference {

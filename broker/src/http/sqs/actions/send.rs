@@ -72,10 +72,8 @@ impl Call<'_> {
             Ok((messages.len() - 1, digests))
         });
         let results: Vec<_> = results.collect();
-        let published = match messages.is_empty() {
-            true => None,
-            false => Some(self.publish(&queue, &messages).await?),
-        };
+        let published =
+            if messages.is_empty() { None } else { Some(self.publish(&queue, &messages).await?) };
         batch::write(
             out,
             "SendMessageBatchResultEntry",
@@ -128,10 +126,7 @@ impl Call<'_> {
 
 impl Destination {
     fn check_required(&self, input: &SendMessage) -> Outcome {
-        match self.is_fifo {
-            true => fifo::check_required(input, &self.labels),
-            false => Ok(()),
-        }
+        if self.is_fifo { fifo::check_required(input, &self.labels) } else { Ok(()) }
     }
 
     /// Writes the IDs of the message at `index` of a batch. A duplicate has those of the message that it repeats.

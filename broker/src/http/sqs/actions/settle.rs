@@ -70,21 +70,12 @@ impl Call<'_> {
         entries: Vec<Result<Entry, SqsError>>,
     ) -> Result<Vec<Outcome>, SqsError> {
         let valid: Vec<_> = entries.iter().flatten().map(Entry::to_settlement).collect();
-        let mut outcomes = match valid.is_empty() {
+        let mut outcomes = if valid.is_empty() {
             // A missing queue or scope still fails the whole request.
-            true => self.settings(Action::Consume, queue).await.map(|_| Vec::new())?,
-            false => {
-                take::settle(
-                    self.context,
-                    &self.caller,
-                    queue,
-                    SUBSCRIPTION,
-                    None,
-                    valid,
-                    Vec::new(),
-                )
+            self.settings(Action::Consume, queue).await.map(|_| Vec::new())?
+        } else {
+            take::settle(self.context, &self.caller, queue, SUBSCRIPTION, None, valid, Vec::new())
                 .await?
-            }
         }
         .into_iter();
         let results = entries.into_iter().map(|entry| {

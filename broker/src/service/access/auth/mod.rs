@@ -216,16 +216,14 @@ fn live_token(
 ) -> Result<Option<Arc<LiveToken>>, WireError> {
     let Some(text) = presented.map(millpond_net::credentials::token::trim) else {
         let text = "this broker requires a token; give one with --token or MILLPOND_TOKEN, or name its file with --token-file";
-        return match context.config.tokens_required() {
-            true => Err(unauthorized(text)),
-            false => Ok(None),
-        };
+        return if context.config.tokens_required() { Err(unauthorized(text)) } else { Ok(None) };
     };
     let hash = token::hash(text).ok_or_else(|| unauthorized(&token::explain_malformed(text)))?;
     let Some(live) = context.shard.tokens().get(&hash) else {
-        return Err(match context.cluster.is_serving_here() {
-            true => unauthorized(UNKNOWN_TOKEN),
-            false => Cluster::not_leader(None),
+        return Err(if context.cluster.is_serving_here() {
+            unauthorized(UNKNOWN_TOKEN)
+        } else {
+            Cluster::not_leader(None)
         });
     };
     live.usage.note();

@@ -34,12 +34,13 @@ pub async fn authorize_default_link(
         let now = shard.now();
         links_foreign_topic(shard.engine(), &topic, &subscription, link, now)
     });
-    match found.await.map_err(|_| stopped())? {
-        false => Ok(()),
-        true => Err(caller.forbidden(&format!(
+    if found.await.map_err(|_| stopped())? {
+        Err(caller.forbidden(&format!(
             "lacks the scope admin:{default}, and the subscription would send its dead letters to that existing topic; \
              use a token that has it, or choose another name"
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 

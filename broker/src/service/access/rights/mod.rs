@@ -185,11 +185,12 @@ fn authorize_schedule(
     action: Action,
     schedule: &ScheduleName,
 ) -> Result<(), WireError> {
-    match limits.allows(action, schedule.topic.as_deref()) {
-        true => Ok(()),
-        false => Err(caller.forbidden(&format!(
+    if limits.allows(action, schedule.topic.as_deref()) {
+        Ok(())
+    } else {
+        Err(caller.forbidden(&format!(
             "has no schedule of this name among the topics on which it has the action {action}"
-        ))),
+        )))
     }
 }
 
@@ -221,11 +222,12 @@ fn unless_default<'a>(
 
 fn authorize_unlimited(caller: &Caller, limits: &TokenLimits) -> Result<(), WireError> {
     caller.authorize(Action::Admin, None)?;
-    match limits.expires_at.is_some() || limits.publish_rate_per_s.is_some() {
-        true => Err(caller.forbidden(
+    if limits.expires_at.is_some() || limits.publish_rate_per_s.is_some() {
+        Err(caller.forbidden(
             "has an expiry or a publish rate, which this request would let it escape; use a token without them",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -79,9 +79,10 @@ async fn step(context: &Context, ask: &Ask<'_>, bulk_action: u64) -> Result<(), 
     while offsets.len() + excluded.len() < step.offsets_max
         && let Some(candidate) = scan.next_match().await?
     {
-        match scan.would_be_discarded(&candidate).await? {
-            true => excluded.push(candidate.offset),
-            false => offsets.push(candidate.offset),
+        if scan.would_be_discarded(&candidate).await? {
+            excluded.push(candidate.offset)
+        } else {
+            offsets.push(candidate.offset)
         }
     }
     let next = scan.remainder().unwrap_or(end);

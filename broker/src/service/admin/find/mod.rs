@@ -245,10 +245,8 @@ impl<'a> Search<'a> {
         let max = (2 * rest.previous_slice).clamp(FIRST_SLICE, STORED_SLICE_MAX);
         self.begun -= u32::from(rest.previous_slice > 0);
         let wanted = Fingerprints::wanted_by(&self.query);
-        let listed_max = match wanted.is_any() || rest.previous_slice == 0 {
-            true => max,
-            false => STORED_SLICE_MAX,
-        };
+        let listed_max =
+            if wanted.is_any() || rest.previous_slice == 0 { max } else { STORED_SLICE_MAX };
         let tasks = tasks_of_filter(&self.query.selection.filter).map(<[_]>::to_vec);
         let slice = query(self.context, move |queue, _| {
             Ok(match tasks {
@@ -280,9 +278,10 @@ impl<'a> Search<'a> {
         for (nth, message) in messages.iter().enumerate() {
             let following = messages[nth + 1..].iter().zip(&may_match[nth + 1..]);
             let following = following.map_while(|(next, may)| may.then_some(next.body));
-            let run = match may_match[nth] {
-                true => self.bodies.read(message.body, following).await?,
-                false => None,
+            let run = if may_match[nth] {
+                self.bodies.read(message.body, following).await?
+            } else {
+                None
             };
             let found = Match {
                 body: message.body,
@@ -325,9 +324,10 @@ impl<'a> Search<'a> {
             at.offset = part.last;
             let rest = Rest {
                 count: part.count,
-                previous_slice: match bytes < SLICE_BYTES_TARGET {
-                    true => read.max(1),
-                    false => read.div_ceil(2),
+                previous_slice: if bytes < SLICE_BYTES_TARGET {
+                    read.max(1)
+                } else {
+                    read.div_ceil(2)
                 },
             };
             self.topics.insert(at, rest);

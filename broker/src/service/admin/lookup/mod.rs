@@ -255,9 +255,10 @@ async fn follow(
         survey.due.shrink_to_fit();
         let woken = poll_fn(|task| {
             let mut watches = survey.watched.iter_mut();
-            match watches.any(|(_, watch)| watch.poll_unpin(task).is_ready()) {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            if watches.any(|(_, watch)| watch.poll_unpin(task).is_ready()) {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
             }
         });
         tokio::select! {

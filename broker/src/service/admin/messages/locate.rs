@@ -39,9 +39,10 @@ fn locate(queue: &Queue, id: MessageId, preferred: &str) -> Option<MessageLocati
     let mut location = MessageLocation::default();
     location.topic = Some(queue.name_of_topic(topic)?.to_owned());
     let names = || queue.queue_subscription_names(topic);
-    location.subscriptions = match names().any(|name| name == preferred) {
-        true => vec![preferred.to_owned()],
-        false => names().take(FATES_MAX).map(str::to_owned).collect(),
+    location.subscriptions = if names().any(|name| name == preferred) {
+        vec![preferred.to_owned()]
+    } else {
+        names().take(FATES_MAX).map(str::to_owned).collect()
     };
     let subscription = location.subscriptions.first().map(String::as_str);
     location.offset = queue.present_offset(place, subscription);

@@ -83,9 +83,10 @@ impl<'a> Scan<'a> {
                 let max = self.slice_max;
                 let is_newest_first = self.is_newest_first;
                 let (slice, dead_letters, filters) = query(self.context, move |queue, now| {
-                    let slice = match is_newest_first {
-                        true => queue.select_newest_dead(&search, now),
-                        false => queue.select(&search, max, now),
+                    let slice = if is_newest_first {
+                        queue.select_newest_dead(&search, now)
+                    } else {
+                        queue.select(&search, max, now)
                     };
                     let dead_letters = queue.dead_letters_to_test(&search, &slice);
                     let filters = queue.filters_to_pass(&search, &slice);
@@ -95,9 +96,10 @@ impl<'a> Scan<'a> {
                 self.dead_letters = dead_letters;
                 self.filters = filters;
                 self.candidates = slice.candidates.into();
-                match is_newest_first {
-                    true => self.search.offsets.end = slice.next.0,
-                    false => self.search.offsets.start = slice.next.0,
+                if is_newest_first {
+                    self.search.offsets.end = slice.next.0
+                } else {
+                    self.search.offsets.start = slice.next.0
                 }
             }
             self.deadline.get_or_insert_with(|| Instant::now() + self.time_max);
@@ -114,10 +116,8 @@ impl<'a> Scan<'a> {
     /// Returns the next offset to examine, unless the range is exhausted.
     pub fn remainder(&self) -> Option<Offset> {
         let offsets = &self.search.offsets;
-        let unselected = match self.is_newest_first {
-            true => offsets.clone().next_back(),
-            false => offsets.clone().next(),
-        };
+        let unselected =
+            if self.is_newest_first { offsets.clone().next_back() } else { offsets.clone().next() };
         self.candidates.front().map(|next| next.offset).or(unselected.map(Offset))
     }
 

@@ -22,9 +22,10 @@ use crate::shard::admin::messages;
 use crate::shard::admin::properties::properties;
 
 properties! {
-    CountTasks(c) => match c.dead {
-        true => dead_letter_listing(&c.topic, &c.subscription),
-        false => query("message.tasks", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log(),
+    CountTasks(c) => if c.dead {
+        dead_letter_listing(&c.topic, &c.subscription)
+    } else {
+        query("message.tasks", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log()
     };
 }
 

@@ -123,9 +123,10 @@ pub(crate) async fn read(
             id,
             receipt: receipt::encode(serving, leased.subscription, message.lease, identity),
             // A copy keeps only this message in memory, and not the record that it came in.
-            message: match body.pinned == body.messages.len() {
-                true => body.messages,
-                false => Bytes::copy_from_slice(&body.messages),
+            message: if body.pinned == body.messages.len() {
+                body.messages
+            } else {
+                Bytes::copy_from_slice(&body.messages)
             },
             extra,
             saved: size.map(|size| {

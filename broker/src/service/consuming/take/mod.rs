@@ -343,11 +343,10 @@ async fn lease(
     let items = request.settlements.iter().flatten();
     let receipts = Receipts::of(ask.serving, items.map(|item| item.1.as_str()));
     let receipts = receipts.check(context).await?;
-    let saved = match request.saves.is_empty() {
-        true => Default::default(),
-        false => {
-            Box::pin(saved_values::store(context, caller, &ask, &receipts, &mut request)).await
-        }
+    let saved = if request.saves.is_empty() {
+        Default::default()
+    } else {
+        Box::pin(saved_values::store(context, caller, &ask, &receipts, &mut request)).await
     };
     let (mut settlements, places) =
         settlements::group(caller, &receipts, request.settlements, saved);

@@ -114,10 +114,11 @@ impl Receipts {
 impl Unchecked {
     /// Asks the shard about the receipts from earlier periods, if there are any. Cancel-safe.
     pub async fn check(self, context: &Context) -> Result<Receipts, WireError> {
-        let identities = match self.earlier.is_empty() {
-            true => BTreeMap::new(),
+        let identities = if self.earlier.is_empty() {
+            BTreeMap::new()
+        } else {
             // Boxed, so that thousands of waiting takes do not each reserve space for it.
-            false => Box::pin(identities_of(context, self.earlier)).await?,
+            Box::pin(identities_of(context, self.earlier)).await?
         };
         Ok(Receipts { serving: self.serving, identities })
     }
@@ -163,10 +164,8 @@ impl Receipt {
     /// Returns the encoding and its length.
     fn bytes(&self, store_id: &[u8; 16]) -> ([u8; RECEIPT_BYTES], usize) {
         let is_version_1 = self.issuer == NO_ISSUER && self.identity == Identity::of(store_id);
-        let (version, length) = match is_version_1 {
-            true => (1, VERSION_1_BYTES),
-            false => (2, RECEIPT_BYTES),
-        };
+        let (version, length) =
+            if is_version_1 { (1, VERSION_1_BYTES) } else { (2, RECEIPT_BYTES) };
         let mut bytes = [0; RECEIPT_BYTES];
         let (fields, checksum) = bytes[..length].split_at_mut(length - CHECKSUM_BYTES);
         let mut rest = &mut *fields;

@@ -76,10 +76,7 @@ impl Workers {
                 turn.cancel.cancel();
                 turn.is_repeat = number == entry.current;
                 // If a cancel has overtaken it, it may still be the only report of a lost response.
-                return match turn.is_repeat {
-                    true => Vec::new(),
-                    false => entry.end_up_to(number, received),
-                };
+                return if turn.is_repeat { Vec::new() } else { entry.end_up_to(number, received) };
             }
             let lost = entry.end_up_to(number, received);
             entry.current = number;

@@ -126,10 +126,7 @@ impl Alerts {
         if let Some(of_leader) = self.health.leaders_alerts() {
             tracker.follow(of_leader);
         }
-        let errors = match self.config.include_errors {
-            true => Errors::Quoted,
-            false => Errors::Omitted,
-        };
+        let errors = if self.config.include_errors { Errors::Quoted } else { Errors::Omitted };
         let trouble = self.health.trouble(tracker.inherited()).await;
         let mut check = alert::Check::of(trouble, errors);
         let ignored = &self.config.ignore;
@@ -226,9 +223,10 @@ impl Alerts {
             Console::Url(url) => Some(url.trim_end_matches('/').to_owned()),
             Console::Port { scheme, port } => {
                 let host = member.as_deref().map_or(self.host.as_str(), host_of);
-                Some(match host.contains(':') {
-                    true => format!("{scheme}://[{host}]:{port}"),
-                    false => format!("{scheme}://{host}:{port}"),
+                Some(if host.contains(':') {
+                    format!("{scheme}://[{host}]:{port}")
+                } else {
+                    format!("{scheme}://{host}:{port}")
                 })
             }
         };

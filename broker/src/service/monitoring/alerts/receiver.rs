@@ -122,9 +122,12 @@ impl Receiver {
             return Ok(response);
         }
         let asked = response.headers().get(RETRY_AFTER);
-        let asked = asked.and_then(|value| match self.asks_in_ms {
-            true => value.to_str().ok()?.parse().ok().map(Duration::from_millis),
-            false => retry_after::parse(value.as_bytes(), SystemTime::now()),
+        let asked = asked.and_then(|value| {
+            if self.asks_in_ms {
+                value.to_str().ok()?.parse().ok().map(Duration::from_millis)
+            } else {
+                retry_after::parse(value.as_bytes(), SystemTime::now())
+            }
         });
         Err(SendError { retry_after: asked.unwrap_or_default(), ..SendError::of_status(status) })
     }

@@ -25,9 +25,12 @@ pub(super) async fn keep(data: PathBuf, mut open: watch::Receiver<Vec<OpenAlert>
     while open.changed().await.is_ok() {
         let path = data.join(FILE);
         let alerts = open.borrow_and_update().clone();
-        let written = tokio::task::spawn_blocking(move || match alerts.is_empty() {
-            true => small_file::remove_if_exists(&path),
-            false => small_file::replace(&path, &serde_json::to_vec(&alerts)?, Readers::Owner),
+        let written = tokio::task::spawn_blocking(move || {
+            if alerts.is_empty() {
+                small_file::remove_if_exists(&path)
+            } else {
+                small_file::replace(&path, &serde_json::to_vec(&alerts)?, Readers::Owner)
+            }
         });
         if !matches!(written.await, Ok(Ok(()))) {
             tokio::time::sleep(RETRY).await;

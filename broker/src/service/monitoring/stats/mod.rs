@@ -70,9 +70,8 @@ pub(crate) async fn keep(context: Arc<Context>) {
 async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopped> {
     // A follower goes by the time of the log. Otherwise, catching up on an hour would look like a burst.
     let is_serving = context.cluster.is_serving_here();
-    let end = context.shard.inspect(move |shard| match is_serving {
-        true => shard.now(),
-        false => shard.engine().last_applied_at(),
+    let end = context.shard.inspect(move |shard| {
+        if is_serving { shard.now() } else { shard.engine().last_applied_at() }
     });
     let end = end.await?;
     if end.ms_since(start) == 0 {

@@ -198,10 +198,7 @@ impl JobSession {
             subscription: opened.subscription,
             consumer: open.consumer_name,
             worker: scoped_id(caller, &open.worker).into(),
-            reserved_slots: match is_reserve_useless {
-                true => 0,
-                false => open.reserved_slots.into(),
-            },
+            reserved_slots: if is_reserve_useless { 0 } else { open.reserved_slots.into() },
             jobs: Mutex::new(jobs),
             job_left: Notify::new(),
             has_slow_commits: AtomicBool::new(false),

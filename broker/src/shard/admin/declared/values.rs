@@ -223,10 +223,7 @@ pub fn shown(value: &str) -> String {
     let parts = flags.iter().map(|(flag, written)| {
         let text = Some(text(flag, written)).filter(|text| !text.is_empty());
         let text = text.unwrap_or_else(|| "none".to_owned());
-        match is_alone {
-            true => text,
-            false => format!("{} {text}", flag.trim_start_matches("backoff-")),
-        }
+        if is_alone { text } else { format!("{} {text}", flag.trim_start_matches("backoff-")) }
     });
     Vec::from_iter(parts).join(", ")
 }
@@ -261,9 +258,10 @@ fn text(flag: &str, written: &Json) -> String {
 
 fn quoted(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,/=:@".contains(c);
-    match !text.is_empty() && text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }
 

@@ -434,10 +434,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Stage::Snapshots(snapshots) => {
                 let can_afford = self.can_afford_erasing_snapshot();
                 snapshots.is_wanted = can_afford && clock_us >= snapshots.next_us;
-                match can_afford {
-                    true => Step::After(POLL_US),
-                    false => Step::Blocked(Obstacle::Space),
-                }
+                if can_afford { Step::After(POLL_US) } else { Step::Blocked(Obstacle::Space) }
             }
             Stage::Segments(segments) => {
                 match self.erase_segments(segments, &mut pass.skipped, clock_us, out)? {

@@ -123,9 +123,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         // A work item that failed for any other reason than a full disk has already returned an
         // error above.
-        match self.log.snapshot_index() == Some(last) {
-            true => Ok(()),
-            false => Err(LogError::DiskFull.into()),
+        if self.log.snapshot_index() == Some(last) {
+            Ok(())
+        } else {
+            Err(LogError::DiskFull.into())
         }
     }
 }

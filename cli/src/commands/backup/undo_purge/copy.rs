@@ -69,9 +69,10 @@ impl Copier {
         // purge, and goes on refusing other sends.
         let is_unique = message.idempotency_key().is_some_and(|key| key.is_unique);
         let is_free = |ends_at: Timestamp| is_unique || !self.has_claims || ends_at <= now;
-        Some(match state.claim_ends_at.is_some_and(is_free) {
-            true => message,
-            false => message.without_idempotency_key(),
+        Some(if state.claim_ends_at.is_some_and(is_free) {
+            message
+        } else {
+            message.without_idempotency_key()
         })
     }
 }

@@ -399,9 +399,10 @@ impl Receipts {
         while self.pending.len() > count
             && let Some((kind, offset, receipt)) = self.pending.pop_front()
         {
-            match receipt.await?.duplicate {
-                true => self.merged += 1,
-                false => self.stored += 1,
+            if receipt.await?.duplicate {
+                self.merged += 1
+            } else {
+                self.stored += 1
             }
             self.ends[kind] = offset.next();
         }

@@ -118,9 +118,10 @@ impl Report {
     pub fn check_complete(&self) -> Result<(), Failure> {
         let mut reasons = Vec::new();
         if self.not_in_backups > 0 || self.lacks_deletion {
-            let jobs = match self.lacks_deletion {
-                true => "any jobs of the deleted topic".to_owned(),
-                false => format!("up to {}", counted(self.not_in_backups, "job")),
+            let jobs = if self.lacks_deletion {
+                "any jobs of the deleted topic".to_owned()
+            } else {
+                format!("up to {}", counted(self.not_in_backups, "job"))
             };
             reasons.push(format!(
                 "{jobs} sent after {}, where the backups end or have a gap; if they end there, run `millpond backup \
@@ -147,17 +148,11 @@ impl Report {
                 named(&self.with_state_ids, self.with_state)
             ));
         }
-        match reasons.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::NotReturned(reasons.join("; and "))),
-        }
+        if reasons.is_empty() { Ok(()) } else { Err(Failure::NotReturned(reasons.join("; and "))) }
     }
 
     fn text(&self) -> String {
-        let source = match self.purge_in_backups {
-            true => "the purge at",
-            false => "the backups up to",
-        };
+        let source = if self.purge_in_backups { "the purge at" } else { "the backups up to" };
         let jobs = counted(self.returned, "job");
         let Self { topic, as_of, .. } = self;
         let mut text = format!("{jobs} to {topic}, from {source} {as_of}");

@@ -121,10 +121,7 @@ impl LocalCluster {
         let apis = Vec::from_iter(self.brokers.iter().map(url)).join(",");
         let token = self.first_token.as_ref();
         let token = token.map(|token| format!(" MILLPOND_TOKEN={token}"));
-        let fate = match self.directory.is_temporary() {
-            true => "deletes",
-            false => "keeps",
-        };
+        let fate = if self.directory.is_temporary() { "deletes" } else { "keeps" };
         output::line(format!(
             "\nThe cluster is ready. Give client commands these options:\n  --server {server} --ca {ca}\n\
              or set them once in another shell:\n  export MILLPOND_SERVER={server} MILLPOND_API={apis} MILLPOND_CA={ca}{}\n\

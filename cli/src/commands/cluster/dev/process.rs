@@ -78,9 +78,10 @@ pub fn command_line(slot: &Slot, config: Option<&Path>) -> String {
     let words = serve_arguments(slot, config.as_deref()).into_iter();
     let words: Vec<_> = words.map(text::shell_word).collect();
     let unset: Vec<_> = ignored_variables().map(|name| format!("-u {name}")).collect();
-    match unset.is_empty() {
-        true => format!("millpond {}", words.join(" ")),
-        false => format!("env {} millpond {}", unset.join(" "), words.join(" ")),
+    if unset.is_empty() {
+        format!("millpond {}", words.join(" "))
+    } else {
+        format!("env {} millpond {}", unset.join(" "), words.join(" "))
     }
 }
 

@@ -68,9 +68,10 @@ pub struct Caller<'a> {
 /// Returns a token's scopes. Full rights are the same as `admin:*`, which cannot be mistaken for no rights.
 #[must_use]
 pub fn scopes(limits: &call::TokenLimits) -> Vec<String> {
-    match limits.allow.is_empty() {
-        true => vec!["admin:*".to_owned()],
-        false => limits.allow.iter().map(Scope::to_string).collect(),
+    if limits.allow.is_empty() {
+        vec!["admin:*".to_owned()]
+    } else {
+        limits.allow.iter().map(Scope::to_string).collect()
     }
 }
 

@@ -77,9 +77,10 @@ impl<'a> Content<'a> {
             let (value, value_base64) = text_or_base64(bytes);
             Header { name, value, value_base64 }
         };
-        let header_list = match headers.iter().any(is_ambiguous) {
-            true => headers.iter().map(header).collect(),
-            false => Vec::new(),
+        let header_list = if headers.iter().any(is_ambiguous) {
+            headers.iter().map(header).collect()
+        } else {
+            Vec::new()
         };
         let (payload, payload_base64) = text_or_base64(payload);
         Self {

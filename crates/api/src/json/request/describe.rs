@@ -86,9 +86,8 @@ impl<'a> Object<'a> {
         }
         schema = with(schema, self.keywords);
         let required = schema["required"].as_array().cloned().unwrap_or_default();
-        let property = |(name, one): (String, Value)| match required.contains(&json!(name)) {
-            true => (name, one),
-            false => (name, nullable(one)),
+        let property = |(name, one): (String, Value)| {
+            if required.contains(&json!(name)) { (name, one) } else { (name, nullable(one)) }
         };
         schema["properties"] =
             self.properties.into_iter().map(property).collect::<Map<_, _>>().into();

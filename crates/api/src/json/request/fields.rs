@@ -184,9 +184,10 @@ impl Fields {
 
     /// Accepts missing padding, and the line breaks that the `base64` tool inserts.
     pub fn decode_base64(&self, name: &str, text: &str) -> Result<Bytes, WireError> {
-        let decoded = match text.contains('\n') {
-            true => BASE64.decode(text.lines().collect::<String>()),
-            false => BASE64.decode(text),
+        let decoded = if text.contains('\n') {
+            BASE64.decode(text.lines().collect::<String>())
+        } else {
+            BASE64.decode(text)
         };
         let invalid = |error| self.invalid(name, format!("is not valid base64: {error}"));
         decoded.map(Bytes::from).map_err(invalid)

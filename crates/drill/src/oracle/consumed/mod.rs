@@ -112,10 +112,7 @@ struct MessageState {
 
 impl MessageState {
     fn confirm_ack(&mut self) {
-        self.ack = match self.may_be_overtaken {
-            true => Ack::Maybe,
-            false => Ack::Done,
-        };
+        self.ack = if self.may_be_overtaken { Ack::Maybe } else { Ack::Done };
     }
 }
 

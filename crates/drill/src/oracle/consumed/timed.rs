@@ -133,9 +133,10 @@ impl TimedLease {
             Some(if is_cut_short { sent.at } else { due })
         });
         let due = dues.min().unwrap_or(u64::MAX);
-        let (earliest, invariant) = match self.was_nacked().1 || self.was_released().1 {
-            true => (due, I5),
-            false => (due.min(self.earliest_deadline()), I12),
+        let (earliest, invariant) = if self.was_nacked().1 || self.was_released().1 {
+            (due, I5)
+        } else {
+            (due.min(self.earliest_deadline()), I12)
         };
         violations.check(new.at >= earliest, invariant, || {
             format!("event {now}: {new:?} comes before {earliest}, despite {self:?}")
@@ -177,9 +178,10 @@ impl Consumed {
                 };
                 let sub = &mut self.subs[batch.sub];
                 for index in 0..batch.items.len() {
-                    match refused.contains(&index) {
-                        true => sub.receipt_refused(now, (*id, index), &batch, *at, violations),
-                        false => sub.receipt_accepted((*id, index), &batch, *at),
+                    if refused.contains(&index) {
+                        sub.receipt_refused(now, (*id, index), &batch, *at, violations)
+                    } else {
+                        sub.receipt_accepted((*id, index), &batch, *at)
                     }
                 }
             }

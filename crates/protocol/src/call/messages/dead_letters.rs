@@ -223,9 +223,10 @@ impl GroupCounter {
 
     /// Adds a group. Groups must be added oldest first.
     pub fn add(&mut self, mut group: DeadLetterGroup) {
-        let text = match self.is_by_shape {
-            true => group.error.as_deref().map(error_shape),
-            false => group.error.clone(),
+        let text = if self.is_by_shape {
+            group.error.as_deref().map(error_shape)
+        } else {
+            group.error.clone()
         };
         let mut key = (group.reason, group.code, text);
         if self.groups.len() >= TEXT_GROUPS_MAX && !self.groups.contains_key(&key) {

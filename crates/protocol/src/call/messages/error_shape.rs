@@ -31,9 +31,10 @@ pub fn error_shape(error: &str) -> String {
         rest = &rest[start..];
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && !JOINERS.contains(&c));
         let word = rest[..end.unwrap_or(rest.len())].trim_end_matches(JOINERS);
-        match is_code(previous, word) {
-            true => shape.push_str(word),
-            false => push_masked(&mut shape, word),
+        if is_code(previous, word) {
+            shape.push_str(word)
+        } else {
+            push_masked(&mut shape, word)
         }
         previous = word;
         rest = &rest[word.len()..];

@@ -98,9 +98,10 @@ impl Finding {
 /// Writes the finding as the status and the log show it.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.remedy.is_empty() {
-            true => f.write_str(&self.problem),
-            false => write!(f, "{}; {}", self.problem, self.remedy),
+        if self.remedy.is_empty() {
+            f.write_str(&self.problem)
+        } else {
+            write!(f, "{}; {}", self.problem, self.remedy)
         }
     }
 }

@@ -104,10 +104,7 @@ impl HeaderCheck {
         if self.has_unique_key && self.has_coalesce_key {
             return Err(MessageError::ReservedHeader(COALESCE_KEY_HEADER.to_owned()));
         }
-        match is_valid {
-            true => Ok(()),
-            false => Err(MessageError::ReservedHeader(name.to_owned())),
-        }
+        if is_valid { Ok(()) } else { Err(MessageError::ReservedHeader(name.to_owned())) }
     }
 }
 

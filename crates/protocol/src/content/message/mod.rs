@@ -129,9 +129,10 @@ impl MessageBuilder {
     /// Returns the number of bytes that [`encode`](Self::encode) writes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
-        match self.is_plain() {
-            true => PLAIN_BYTES + self.payload.len(),
-            false => FIXED_BYTES + self.key.len() + self.headers_bytes() + self.payload.len(),
+        if self.is_plain() {
+            PLAIN_BYTES + self.payload.len()
+        } else {
+            FIXED_BYTES + self.key.len() + self.headers_bytes() + self.payload.len()
         }
     }
 

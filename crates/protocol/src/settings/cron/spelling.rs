@@ -14,24 +14,21 @@ pub fn standard_expression(expression: &str) -> String {
     }
     let words: Vec<_> = expression.split_whitespace().collect();
     let plain = words.join(" ");
-    let joined = match words.len() > FIELDS.len() {
-        true => plain.replace(" ,", ",").replace(", ", ","),
-        false => plain.clone(),
+    let joined = if words.len() > FIELDS.len() {
+        plain.replace(" ,", ",").replace(", ", ",")
+    } else {
+        plain.clone()
     };
     let texts: Vec<_> = joined.split(' ').collect();
-    let standard = match texts.len() == FIELDS.len() {
-        true => {
-            let fields = FIELDS.iter().zip(texts);
-            let fields: Vec<_> = fields.map(|(field, text)| field.standard(text)).collect();
-            fields.join(" ")
-        }
-        false => plain.clone(),
+    let standard = if texts.len() == FIELDS.len() {
+        let fields = FIELDS.iter().zip(texts);
+        let fields: Vec<_> = fields.map(|(field, text)| field.standard(text)).collect();
+        fields.join(" ")
+    } else {
+        plain.clone()
     };
     let has_other_spaces = expression.contains(|c: char| c.is_whitespace() && c != ' ');
-    match standard == plain && !has_other_spaces {
-        true => expression.to_owned(),
-        false => standard,
-    }
+    if standard == plain && !has_other_spaces { expression.to_owned() } else { standard }
 }
 
 /// Returns the name of a zone without white space, as in `America/New_York`, and `UTC` for `Z`.
@@ -51,9 +48,10 @@ impl Field {
             let upper = entry.to_ascii_uppercase();
             // Months differ in length, so a step across their end has no single meaning.
             let is_unclear = self.period == "month" && entry.contains('/');
-            match is_unclear || self.outside(&upper).is_some() {
-                true => None,
-                false => self.split_backwards(&upper),
+            if is_unclear || self.outside(&upper).is_some() {
+                None
+            } else {
+                self.split_backwards(&upper)
             }
             .unwrap_or_else(|| entry.to_owned())
         };

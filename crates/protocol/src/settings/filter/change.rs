@@ -14,9 +14,8 @@ impl Filter {
     /// Returns an equal filter that [`without_none`](Self::without_none) leaves as it is.
     #[must_use]
     pub fn with_none_quoted(&self) -> Self {
-        let quote = |condition: &Condition| match condition.is_bare_none() {
-            true => condition.quoted(),
-            false => condition.clone(),
+        let quote = |condition: &Condition| {
+            if condition.is_bare_none() { condition.quoted() } else { condition.clone() }
         };
         Self(self.0.iter().map(quote).collect())
     }

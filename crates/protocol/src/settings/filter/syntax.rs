@@ -43,15 +43,14 @@ impl Condition {
     pub(super) fn quoted(&self) -> Self {
         let values: Vec<_> = self.test.values().iter().map(|one| quote(one)).collect();
         let has_quoted_name = values.is_empty() || !super::slips::is_ordinary_name(self);
-        let name = match has_quoted_name {
-            true => format!("@{}", quote(&self.name)),
-            false => self.name.clone(),
-        };
+        let name =
+            if has_quoted_name { format!("@{}", quote(&self.name)) } else { self.name.clone() };
         let operator = self.test.operator();
         Self {
-            text: match values.is_empty() {
-                true => format!("{operator}{name}"),
-                false => format!("{name}{operator}={}", values.join(",")),
+            text: if values.is_empty() {
+                format!("{operator}{name}")
+            } else {
+                format!("{name}{operator}={}", values.join(","))
             },
             has_quoted_name,
             has_quoted_values: !values.is_empty(),

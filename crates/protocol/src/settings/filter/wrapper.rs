@@ -26,10 +26,11 @@ impl Condition {
     }
 
     fn wrapped(&self) -> Self {
-        match self.has_quotes() {
-            true => Self::parse(&format!("{WRAPPER}{}", self.text))
-                .expect("a condition starts with neither a space nor `=`"),
-            false => self.clone(),
+        if self.has_quotes() {
+            Self::parse(&format!("{WRAPPER}{}", self.text))
+                .expect("a condition starts with neither a space nor `=`")
+        } else {
+            self.clone()
         }
     }
 }

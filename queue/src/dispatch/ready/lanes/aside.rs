@@ -81,9 +81,10 @@ impl Dispatcher<'_> {
         let pass = &mut self.walk.aside;
         let is_empty = self.sub.tasks().is_none_or(|it| it.aside.is_empty());
         let state = &mut self.sub.dispatch.lanes;
-        match is_empty {
-            true => state.aside_turns.clear(),
-            false => state.aside_turns.extend(&pass.turns),
+        if is_empty {
+            state.aside_turns.clear()
+        } else {
+            state.aside_turns.extend(&pass.turns)
         }
         state.last_aside = pass.last.unwrap_or(state.last_aside);
         let offsets = std::mem::take(&mut pass.held);

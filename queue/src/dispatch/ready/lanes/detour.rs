@@ -27,9 +27,10 @@ pub(super) fn next_near(
     let line = &row.lane(cursor.id.priority)?.main;
     let first_from = |from| Some(line.starting_at(number, from, &lanes.tails).next()?.1);
     let before = || Some(last_below(oldest?, passed.start, first_from));
-    let offset = match mix(draw).is_multiple_of(2) {
-        true => first_from(passed.end).or_else(before),
-        false => before().or_else(|| first_from(passed.end)),
+    let offset = if mix(draw).is_multiple_of(2) {
+        first_from(passed.end).or_else(before)
+    } else {
+        before().or_else(|| first_from(passed.end))
     }?;
     *passed = passed.start.min(offset)..passed.end.max(offset + 1);
     cursor.is_retry_next = true;

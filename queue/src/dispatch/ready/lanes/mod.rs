@@ -119,9 +119,10 @@ impl Dispatcher<'_> {
             !self.sub.dispatch.lanes.expected_acks.is_empty() && self.sub.may_propose_successors();
         let may_pass_leases = !is_idle && self.may_pass_pending_leases();
         let state = &mut self.sub.dispatch.lanes;
-        let may_deliver = match is_idle {
-            true => std::mem::take(&mut state.has_woken) || !state.is_wake_proposed,
-            false => may_pass_leases && !state.is_wake_proposed,
+        let may_deliver = if is_idle {
+            std::mem::take(&mut state.has_woken) || !state.is_wake_proposed
+        } else {
+            may_pass_leases && !state.is_wake_proposed
         };
         state.is_deferred = !may_deliver || state.is_wake_proposed;
         self.walk.is_behind = !is_idle;
@@ -135,20 +136,23 @@ impl Dispatcher<'_> {
         };
         let turns = lanes.turn_count();
         let unordered = lanes.progress.unordered_ready;
-        let ready = match lanes.layout.is_ordered {
-            true => turns + unordered,
-            false => unordered.min(turns.saturating_mul(self.sub.key_leases_max().into())),
+        let ready = if lanes.layout.is_ordered {
+            turns + unordered
+        } else {
+            unordered.min(turns.saturating_mul(self.sub.key_leases_max().into()))
         };
         let ready = ready + lanes.tasks.as_ref().map_or(0, |tasks| tasks.aside.len());
-        let successors = match self.sub.may_propose_successors() {
-            true => self.sub.dispatch.lanes.expected_acks.len() as u64,
-            false => 0,
+        let successors = if self.sub.may_propose_successors() {
+            self.sub.dispatch.lanes.expected_acks.len() as u64
+        } else {
+            0
         };
-        let share = match self.takes_batches && lanes.layout.is_ordered {
-            true => max,
-            false => (ready.saturating_sub(self.sub.dispatch.count) + successors)
+        let share = if self.takes_batches && lanes.layout.is_ordered {
+            max
+        } else {
+            (ready.saturating_sub(self.sub.dispatch.count) + successors)
                 .div_ceil(eligible)
-                .clamp(1, max),
+                .clamp(1, max)
         };
         self.sub.dispatch.awaits_fewer_retries = self.sub.is_at_max_retrying();
 
@@ -157,9 +161,10 @@ impl Dispatcher<'_> {
             let probe = self.push_probe(self.sub.flow.outage.as_ref());
             walk = walk.for_probe(self.sub, lanes, probe, self.now);
         }
-        let mut offsets = match lanes.layout.is_by_task() {
-            true => self.choose_by_task(&mut walk, lanes, share),
-            false => self.choose_by_key(&mut walk, lanes, share),
+        let mut offsets = if lanes.layout.is_by_task() {
+            self.choose_by_task(&mut walk, lanes, share)
+        } else {
+            self.choose_by_key(&mut walk, lanes, share)
         };
         while successors > 0
             && !walk.is_stopped()
@@ -265,9 +270,10 @@ impl Dispatcher<'_> {
         while !walk.is_stopped() {
             let (turn, index) = match walk.next_turn(lanes, self.sub.key_leases_max())? {
                 (_, Offer::InOrder(key, offset)) if self.is_retry_available(offset) => {
-                    match self.passes_task(walk, offset) {
-                        true => return Some((key, offset)),
-                        false => continue,
+                    if self.passes_task(walk, offset) {
+                        return Some((key, offset));
+                    } else {
+                        continue;
                     }
                 }
                 (_, Offer::InOrder(..)) => {

@@ -93,9 +93,10 @@ impl Dispatcher<'_> {
         let mut first_kind = Kind::first(!self.sub.dispatch.new_first);
         while (offsets.len() as u64) < share && !walk.is_stopped() {
             // Step 1: find the lane that is next, and the line that it would rather give from.
-            let next = match is_fair {
-                true => fairest(&open, tasks, &walk.tasks).map(|index| (index, None)),
-                false => self.earliest(&mut open, lanes, first_kind),
+            let next = if is_fair {
+                fairest(&open, tasks, &walk.tasks).map(|index| (index, None))
+            } else {
+                self.earliest(&mut open, lanes, first_kind)
             };
             // Held tasks take turns apart from that order, and go first half of the time. So no task starves another.
             let may_probe = has_held

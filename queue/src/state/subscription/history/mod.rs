@@ -82,9 +82,10 @@ impl History {
             }
             self.outcomes.insert(offsets.clone(), ending.cause, &topic.by_task);
         }
-        match is_first {
-            true => self.retained.add_first(offsets, ending),
-            false => self.retained.add(offsets, ending),
+        if is_first {
+            self.retained.add_first(offsets, ending)
+        } else {
+            self.retained.add(offsets, ending)
         }
     }
 

@@ -193,10 +193,7 @@ impl Outcomes {
     }
 
     fn rewrite(&mut self, key: u128, row: Ended) {
-        match row.slots.is_empty() {
-            true => self.rows.delete(key),
-            false => self.rows.replace(key, row),
-        }
+        if row.slots.is_empty() { self.rows.delete(key) } else { self.rows.replace(key, row) }
     }
 
     pub(super) fn clear(&mut self) {

@@ -85,9 +85,10 @@ impl Subscription {
     pub fn has_untried(&self, turn: Turn, key: KeyHash) -> bool {
         let offers = |lanes: &Lanes| {
             let row = lanes.keys.get(key)?;
-            Some(match lanes.layout.orders(key) {
-                true => !self.retries.contains(row.next_in_order()?),
-                false => !row.lane(turn.priority())?.main.is_empty(),
+            Some(if lanes.layout.orders(key) {
+                !self.retries.contains(row.next_in_order()?)
+            } else {
+                !row.lane(turn.priority())?.main.is_empty()
             })
         };
         self.lanes.as_deref().and_then(offers) == Some(true)

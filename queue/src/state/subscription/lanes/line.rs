@@ -315,12 +315,11 @@ impl Rest {
 
 impl Block {
     fn insert(&mut self, entry: Entry) {
-        match self.0.back().is_none_or(|last| *last < entry) {
-            true => self.0.push_back(entry),
-            false => {
-                let index = self.0.partition_point(|other| *other < entry);
-                self.0.insert(index, entry);
-            }
+        if self.0.back().is_none_or(|last| *last < entry) {
+            self.0.push_back(entry)
+        } else {
+            let index = self.0.partition_point(|other| *other < entry);
+            self.0.insert(index, entry);
         }
     }
 

@@ -333,9 +333,12 @@ impl Lanes {
         if !self.layout.orders(key) && key_leases_max == u32::MAX {
             return true;
         }
-        self.keys.get(key).is_some_and(|row| match self.layout.orders(key) {
-            true => self.is_free(&row, key) && row.next_in_order() == Some(offset),
-            false => row.leases < key_leases_max,
+        self.keys.get(key).is_some_and(|row| {
+            if self.layout.orders(key) {
+                self.is_free(&row, key) && row.next_in_order() == Some(offset)
+            } else {
+                row.leases < key_leases_max
+            }
         })
     }
 

@@ -115,10 +115,8 @@ impl Row for Retry {
         let redrives = input.number()?;
         let delivery = input.number()?;
         let session = input.number()?;
-        let overrides: Option<Overrides> = match has(HAS_OVERRIDES) {
-            true => Some(input.value()?),
-            false => None,
-        };
+        let overrides: Option<Overrides> =
+            if has(HAS_OVERRIDES) { Some(input.value()?) } else { None };
         let mut retry = Self {
             failures,
             deliveries,

@@ -82,9 +82,10 @@ impl Retries {
 
     /// Returns the first offset from `from` on that has no entry.
     pub fn next_absent(&self, from: u64) -> u64 {
-        match self.keys.len() == self.len() {
-            true => self.keys.next_absent(from),
-            false => self.entries.next_absent(from),
+        if self.keys.len() == self.len() {
+            self.keys.next_absent(from)
+        } else {
+            self.entries.next_absent(from)
         }
     }
 

@@ -66,9 +66,10 @@ impl Subscription {
     ///
     /// Early in a run that may be a mere counter, so the job keeps its age in case it fails again.
     pub fn note_changed_value(&mut self, offset: u64, started_at: Timestamp, now: Timestamp) {
-        match now.ms_since(started_at) < WORKING_RUN_MS {
-            true => self.set_clock(offset, Clock::Interrupted),
-            false => self.note_recovery(offset),
+        if now.ms_since(started_at) < WORKING_RUN_MS {
+            self.set_clock(offset, Clock::Interrupted)
+        } else {
+            self.note_recovery(offset)
         }
     }
 

@@ -62,10 +62,7 @@ impl Subscription {
     }
 
     pub fn job_kind(&self, offset: u64) -> JobKind {
-        match self.retries.contains(offset) {
-            true => JobKind::Tried,
-            false => JobKind::Untried,
-        }
+        if self.retries.contains(offset) { JobKind::Tried } else { JobKind::Untried }
     }
 
     /// Returns whether the subscription's breaker rules open the breakers of its tasks, and never one of its own. With
@@ -81,9 +78,10 @@ impl Subscription {
 
     /// Returns whether a task or its queue makes a nack with this code an outage error.
     pub fn is_outage_code(&self, id: TaskId, code: u32) -> bool {
-        let has_queues_codes = match self.tasks().is_some_and(|it| it.is_legacy) {
-            true => self.breaks_by_task(),
-            false => !self.rules.is_push(),
+        let has_queues_codes = if self.tasks().is_some_and(|it| it.is_legacy) {
+            self.breaks_by_task()
+        } else {
+            !self.rules.is_push()
         };
         let of_queue = self.rules.breaker_codes.as_deref().unwrap_or_default();
         self.is_stated_code(id, code) || has_queues_codes && of_queue.contains(&code)

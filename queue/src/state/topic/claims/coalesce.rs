@@ -52,9 +52,10 @@ impl Claims {
         let was_replaced = |offset| self.replacement_of(sub, offset).is_some();
         let has_returned = level >= Level::Holds && (was_replaced(old) || was_replaced(new));
         let first = self.link(sub, old).unwrap_or(old).min(old);
-        let links: &[_] = match old < new && !has_returned {
-            true => &[(old, first), (new, first), (first, new)],
-            false => &[(old | SEPARATE, new)],
+        let links: &[_] = if old < new && !has_returned {
+            &[(old, first), (new, first), (first, new)]
+        } else {
+            &[(old | SEPARATE, new)]
         };
         for &(from, offset) in links {
             let link = Claim { offset, expires_at, is_unique: false, overtime_ms: 0 };

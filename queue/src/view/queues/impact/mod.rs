@@ -147,9 +147,10 @@ impl Queue {
         let redriven = unfinished.count_between(0, uncounted_end) - without_redriven;
         let mut impact = Impact::default();
         impact.removed = self.purge_count(topic) + redriven;
-        impact.dropped = match topic.subscriptions.is_empty() && topic.ledger.is_none() {
-            true => impact.removed,
-            false => unfinished.len(),
+        impact.dropped = if topic.subscriptions.is_empty() && topic.ledger.is_none() {
+            impact.removed
+        } else {
+            unfinished.len()
         };
         Some(impact)
     }
@@ -188,9 +189,10 @@ impl Queue {
         facts: &Facts,
     ) -> Option<Impact> {
         let letters = &self.topics.get(&dead)?.dead_letters;
-        let matching = match filter.reason.is_some() && filter.offsets.is_empty() {
-            true => facts.letters.matching,
-            false => DeadLetterMatcher::new(topic, subscription, filter).count(letters),
+        let matching = if filter.reason.is_some() && filter.offsets.is_empty() {
+            facts.letters.matching
+        } else {
+            DeadLetterMatcher::new(topic, subscription, filter).count(letters)
         };
         let mut impact = Impact::default();
         impact.removed = matching.min(filter.limit.unwrap_or(u64::MAX));
@@ -392,9 +394,10 @@ impl Affected {
         spared.insert_within(&facts.own_ttls, expired.clone());
         spared.insert_within(&sub.done, expired.clone());
         self.depends_on_filter |= is_untested_below(sub, expired.end);
-        let set = match rules.drop_expired == Some(true) {
-            true => &mut self.dropped,
-            false => &mut self.dead_lettered,
+        let set = if rules.drop_expired == Some(true) {
+            &mut self.dropped
+        } else {
+            &mut self.dead_lettered
         };
         set.insert_gaps(&spared, expired.start.max(sub.ack_floor)..expired.end);
     }

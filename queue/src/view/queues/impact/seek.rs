@@ -85,9 +85,10 @@ impl Queue {
             };
             self.count_evictions(id, progress, first, facts, &mut expired, &mut affected)?;
         }
-        match drops_expired {
-            true => affected.dropped.insert_all(&expired, 0),
-            false => affected.dead_lettered.insert_all(&expired, 0),
+        if drops_expired {
+            affected.dropped.insert_all(&expired, 0)
+        } else {
+            affected.dead_lettered.insert_all(&expired, 0)
         }
         let mut impact = affected.impact();
         impact.from = Some(from);

@@ -146,9 +146,12 @@ impl KeyCount<'_> {
         }
 
         // Step 2: assume that each key whose row is not read can give as much as its limits allow.
-        let key_max = |leases: u32| match lanes.layout.is_ordered {
-            true => 1,
-            false => lanes.rates.burst().min((sub.key_leases_max() - leases).into()),
+        let key_max = |leases: u32| {
+            if lanes.layout.is_ordered {
+                1
+            } else {
+                lanes.rates.burst().min((sub.key_leases_max() - leases).into())
+            }
         };
         let rested = lanes.rates.rested_count(now);
         let mut total = unread + rested.saturating_sub(ROWS_READ_MAX as u64) * key_max(0);

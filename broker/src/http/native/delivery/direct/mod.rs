@@ -248,10 +248,7 @@ impl<'a> TakenMessage<'a> {
             attempt: taken.attempt,
             damaged: message.is_none(),
             deliveries: taken.receives,
-            header_list: match is_ambiguous {
-                true => headers.clone().collect(),
-                false => Vec::new(),
-            },
+            header_list: if is_ambiguous { headers.clone().collect() } else { Vec::new() },
             headers: HeaderObject::new(headers),
             id: taken.id,
             key: key.map(|key| Some(key).filter(|key| !key.is_empty())),

@@ -128,10 +128,7 @@ fn group_text(format: Format, sender: &Sender, group: &[&News], lines_max: usize
     lines.push("```".into());
     if !has_ended && !alert.remedy.is_empty() {
         let is_for_all = group.iter().all(|it| it.alert.remedy == alert.remedy);
-        let label = match is_for_all {
-            true => "Remedy",
-            false => "Remedy for the first",
-        };
+        let label = if is_for_all { "Remedy" } else { "Remedy for the first" };
         lines.push(format!("{label}: {}", format.inert(&alert.remedy)));
     }
     lines.join("\n")

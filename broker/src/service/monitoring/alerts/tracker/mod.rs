@@ -282,10 +282,8 @@ impl Entry {
         self.present += step;
         let limit = self.alert.size.saturating_mul(GROWTH);
         self.posted_size = self.posted_size.map(|size| size.min(limit));
-        let patience = match self.alert.is_routine || self.had_cause {
-            true => delay * ROUTINE_PATIENCE,
-            false => delay,
-        };
+        let patience =
+            if self.alert.is_routine || self.had_cause { delay * ROUTINE_PATIENCE } else { delay };
         let has_new_remedy =
             self.remedies.len() < REMEDIES_MAX && !self.remedies.contains(&self.alert.remedy);
         let is_news = match self.phase {

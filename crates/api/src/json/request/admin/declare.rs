@@ -30,9 +30,8 @@ impl Kind for DeclaringWorker {
     type Value = Option<Value>;
 
     fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.read(name, |value| match value.is_object() {
-            true => Ok(value),
-            false => Err("must be an object".to_owned()),
+        fields.read(name, |value| {
+            if value.is_object() { Ok(value) } else { Err("must be an object".to_owned()) }
         })
     }
 }

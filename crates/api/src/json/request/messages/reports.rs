@@ -49,8 +49,9 @@ impl Kind for JsonText {
 pub fn quote_reports(text: &[u8], depth: usize) -> Cow<'_, [u8]> {
     // Most bodies have neither, and this search is much faster than a pass over their values.
     let has_none = |text: &str| !text.contains("\"result\"") && !text.contains("\"progress\"");
-    match str::from_utf8(text).is_ok_and(has_none) {
-        true => Cow::Borrowed(text),
-        false => quote_every_value(text, &["result", "progress"], depth),
+    if str::from_utf8(text).is_ok_and(has_none) {
+        Cow::Borrowed(text)
+    } else {
+        quote_every_value(text, &["result", "progress"], depth)
     }
 }

@@ -272,10 +272,11 @@ impl Breaker {
                     && !may_be_refused
                     && before.is_some_and(|it| self.is_strike(it, attempt.started_at));
                 strikes = strikes.saturating_add(is_strike.into());
-                match is_strike && strikes >= strikes_to_convict {
+                if is_strike && strikes >= strikes_to_convict {
                     // This may also be the first failure of a new outage, so one more must follow before the job dies.
-                    true => (Standing::Convicted, attempt.is_last),
-                    false => (Standing::Excused, true),
+                    (Standing::Convicted, attempt.is_last)
+                } else {
+                    (Standing::Excused, true)
                 }
             }
         };
@@ -550,9 +551,10 @@ impl Breaker {
     /// Nothing is free once an outage has lasted for `breaker_max`.
     fn charge(&self, is_free: bool, rules: BreakerRules, now: Timestamp) -> Charge {
         let is_overlong = |outage: TaskOutage| now >= outage.since.plus_ms(rules.max_ms);
-        match is_free && !self.outage.is_some_and(is_overlong) {
-            true => Charge::Free { wait_ms: EXCUSED_WAIT_MS },
-            false => Charge::Attempt,
+        if is_free && !self.outage.is_some_and(is_overlong) {
+            Charge::Free { wait_ms: EXCUSED_WAIT_MS }
+        } else {
+            Charge::Attempt
         }
     }
 }

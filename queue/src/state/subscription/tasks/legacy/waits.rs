@@ -50,13 +50,15 @@ impl Breaker {
         let is_probably_bad = since < self.success_started_at
             || started_at < self.success_started_at
             || self.false_alarms.get(now) > 0;
-        let running = match self.lacks_untried(rules, now) && !attempt.is_slow(rules, now) {
-            true => IDLE_RUNNING,
-            false => SLOW_RUNNING,
+        let running = if self.lacks_untried(rules, now) && !attempt.is_slow(rules, now) {
+            IDLE_RUNNING
+        } else {
+            SLOW_RUNNING
         };
-        let spaced_ms = match is_probably_bad && retrying >= CROWD {
-            true => attempt.spacing_ms(retrying, running, now),
-            false => 0,
+        let spaced_ms = if is_probably_bad && retrying >= CROWD {
+            attempt.spacing_ms(retrying, running, now)
+        } else {
+            0
         };
         growing_ms.max(spaced_ms).clamp(EXCUSED_WAIT_MS, MEMORY_MS)
     }

@@ -47,7 +47,7 @@ pub enum Applied {
         /// The appended messages, which repeats may split into several runs.
         appended: Vec<AppendedRun>,
     },
-    Step {
+    AckAndPublish {
         result: AckAndPublishResult,
         appended: Vec<AppendedRun>,
     },
@@ -106,7 +106,7 @@ impl Applied {
     pub fn appended(&self) -> &[AppendedRun] {
         match self {
             Self::Published { appended, .. } => appended.as_slice(),
-            Self::Keyed { appended, .. } | Self::Step { appended, .. } => appended,
+            Self::Keyed { appended, .. } | Self::AckAndPublish { appended, .. } => appended,
             _ => &[],
         }
     }
@@ -265,7 +265,7 @@ impl Proposal {
                     overdue_bytes(&record.failed) + ITEM_BYTES * record.released.len()
                 }
                 Record::SettleTaken(record) => ITEM_BYTES * record.items.len(),
-                Record::Labelled(record) => match &**record {
+                Record::SqsQueue(record) => match &**record {
                     SqsQueueRecord::MoveStep { offsets, .. } => RUN_BYTES * offsets.len(),
                     _ => 0,
                 },
@@ -278,8 +278,8 @@ impl Proposal {
                 }
                 Record::SessionEnd { begun, .. } => RUN_BYTES * begun.len(),
                 Record::RedriveStep { letters, .. } => RUN_BYTES * letters.len(),
-                Record::Steer(step) => step_bytes(step),
-                Record::LetGo { ranges, .. } => RUN_BYTES * ranges.len(),
+                Record::Edit(step) => step_bytes(step),
+                Record::Reclaim { ranges, .. } => RUN_BYTES * ranges.len(),
                 _ => 0,
             }
     }

@@ -131,7 +131,7 @@ fn observe(
     let missing = read_everything(oracle, mutation, shard, stopped, torn)
         .map_err(|error| format!("{error}; {details}"))?;
     let lost_last = torn.is_some_and(|index| index <= oracle.last);
-    let state = shard.engine().chunks();
+    let state = shard.queue().chunks();
     let nth = usize::from(before.is_some());
     let whole = &oracle.whole[nth];
     let without_last = &oracle.without_last[nth];

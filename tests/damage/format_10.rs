@@ -178,7 +178,7 @@ pub fn status(driver: &mut Driver, topic: &str, task: &str) -> TaskStatus {
     let view = TaskView { task: Some(task), ..TaskView::default() };
     let id = subscription(driver, topic);
     let now = driver.shard.now();
-    let mut found = driver.shard.engine().task_statuses(id, &view, now);
+    let mut found = driver.shard.queue().task_statuses(id, &view, now);
     found.pop().expect("the task is known")
 }
 

@@ -77,7 +77,7 @@ fn check_hold(driver: &mut Driver, topic: &str) {
     assert_eq!(outage.free_until.ms_since(outage.since), 72 * HOUR_MS);
     let id = subscription(driver, topic);
     let now = driver.shard.now();
-    let job = driver.shard.engine().explain(id, Offset(0), now).expect("the job waits");
+    let job = driver.shard.queue().explain(id, Offset(0), now).expect("the job waits");
     assert!(job.reasons.iter().any(|it| it.code == "task_outage"), "{job:?}");
     let failures = job.outage_failures.expect("it has failed");
     assert_eq!((job.failures, failures.count, failures.error.as_str()), (0, 1, "down"));

@@ -42,7 +42,7 @@ fn check(store: &Contents) {
     let mut driver = Driver::begin(&Disk::of(store), 30);
     for name in NAMES {
         let now = driver.shard.now();
-        let queue = driver.shard.engine();
+        let queue = driver.shard.queue();
         let id = |topic: &str| queue.subscription_id(queue.topic_id(topic)?, "q");
         let [source, dead] =
             [name, &dead_name(name)].map(|topic| id(topic).expect("the queue exists"));

@@ -42,7 +42,7 @@ fn check(store: &Contents) {
     let mut driver = Driver::begin(&Disk::of(store), 10);
     sort(&mut driver, &keyed("a"));
     for name in NAMES {
-        let queue = driver.shard.engine();
+        let queue = driver.shard.queue();
         let usage =
             |topic: &str| queue.topic_usage(queue.topic_id(topic).expect("the topic exists"));
         assert_eq!(usage(name).messages, 1, "the redriven message counts");
@@ -162,13 +162,12 @@ pub fn sort(driver: &mut Driver, message: &Message) {
 
 /// Returns the numbers of messages that have entered, and that are unfinished, acked, dead-lettered and filtered.
 pub fn counts(driver: &Driver, topic: &str) -> [u64; 5] {
-    let ledger =
-        driver.shard.engine().ledger(subscription(driver, topic)).expect("it has a ledger");
+    let ledger = driver.shard.queue().ledger(subscription(driver, topic)).expect("it has a ledger");
     [ledger.entered, ledger.unfinished, ledger.acked, ledger.dead_lettered, ledger.filtered]
 }
 
 pub fn subscription(driver: &Driver, topic: &str) -> SubscriptionId {
-    let queue = driver.shard.engine();
+    let queue = driver.shard.queue();
     let id = queue.topic_id(topic).and_then(|topic| queue.subscription_id(topic, "q"));
     id.expect("the subscription exists")
 }

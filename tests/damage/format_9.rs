@@ -33,7 +33,7 @@ fn format_9_opens_with_its_topic_ledgers_unclaimed_messages_and_seeks() {
 fn check(store: &Contents) {
     let mut driver = Driver::begin(&Disk::of(store), 10);
     for name in NAMES {
-        let queue = driver.shard.engine();
+        let queue = driver.shard.queue();
         let topic = queue.topic_id(&format!("{name}-left")).expect("it exists");
         let ledger = queue.topic_ledger(topic).expect("it has a ledger");
         assert_eq!([ledger.entered, ledger.acked, ledger.dead_lettered], [4, 1, 1]);

@@ -128,7 +128,7 @@ fn explain(driver: &mut Driver, topic: &str, offset: u64) -> Explanation {
     let id = subscription(driver, topic);
     let offset = Offset(offset);
     let now = driver.shard.now();
-    let queue = driver.shard.engine();
+    let queue = driver.shard.queue();
     let mut explanation = queue.explain(id, offset, now).expect("it is known");
     queue.explain_reports(id, offset, now, &mut explanation);
     explanation
@@ -152,7 +152,7 @@ fn fill_with_declarations(driver: &mut Driver, topic: &str) {
             Mutation::UpdateSubscription(UpdateSubscription { at, change })
         });
         let now = driver.shard.now();
-        let seen = observe_declared(driver.shard.engine(), &name, now).expect("it exists");
+        let seen = observe_declared(driver.shard.queue(), &name, now).expect("it exists");
         let part = DeclaredPart { name, seen, declared, update, worker: None };
         let topic = topic.to_owned();
         let parts = vec![part];
@@ -163,7 +163,7 @@ fn fill_with_declarations(driver: &mut Driver, topic: &str) {
 fn check_declarations(driver: &mut Driver, topic: &str) {
     for (name, declared) in declarations(topic) {
         let now = driver.shard.now();
-        let seen = observe_declared(driver.shard.engine(), &name, now).expect("it exists");
+        let seen = observe_declared(driver.shard.queue(), &name, now).expect("it exists");
         assert_eq!(seen.declared, declared, "{name}");
         assert!(seen.ownerless.is_empty(), "{name}");
         // A value that is spelled differently today would be taken for an operator's change.
@@ -213,7 +213,7 @@ fn fill_with_coalesce_keys(driver: &mut Driver, topic: &str) {
     driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
     // From level 4 on, delayed sends merge only if they are due at the same time.
-    if driver.shard.engine().has_level(Level::Tasks) {
+    if driver.shard.queue().has_level(Level::Tasks) {
         append(driver, topic, &[coalesced(), coalesced()]);
     } else {
         append(driver, topic, &[coalesced()]);
@@ -226,7 +226,7 @@ fn fill_with_coalesce_keys(driver: &mut Driver, topic: &str) {
 
 fn check_coalesce_keys(driver: &mut Driver, topic: &str) {
     let replacement = |driver: &Driver| {
-        let queue = driver.shard.engine();
+        let queue = driver.shard.queue();
         queue.replacement_of(queue.topic_id(topic)?, Offset(1))
     };
     assert_eq!(replacement(driver), Some(Offset(2)));
@@ -262,7 +262,7 @@ fn fill_with_rates(driver: &mut Driver, topic: &str) {
     append(driver, topic, &["a"; 4].map(keyed));
     assert_eq!(drain(driver, topic), [0]);
     // From level 4 on, a key must have earned its token before the rate is lowered.
-    let earns_first = driver.shard.engine().has_level(Level::Tasks);
+    let earns_first = driver.shard.queue().has_level(Level::Tasks);
     if earns_first {
         driver.advance(1_000_000);
     }

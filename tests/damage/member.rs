@@ -95,14 +95,14 @@ fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
     for (path, level) in [(made, Level::NEWEST.number()), (kept, 1)] {
         let mut shard = open(&path);
         // A new cluster starts at the newest level. A member of an older one does not raise it, but asks for that.
-        assert_eq!(shard.engine().level(), level);
+        assert_eq!(shard.queue().level(), level);
         let remarks = shard.status().remarks;
         let asks = remarks.iter().any(|text| text.contains("cluster upgrade"));
         assert_eq!(asks, level == 1, "{remarks:?}");
         let state = shard.member_state().expect("it is a member").clone();
         assert_eq!((state.cluster, state.id, state.vote), (ClusterId(1), MemberId(2), Some(VOTE)));
         assert_eq!(state.memberships.last().map(|(_, all)| all), Some(&two_members()));
-        assert_eq!(shard.engine().token_by_hash(&[7; 32]), Some("admin"));
+        assert_eq!(shard.queue().token_by_hash(&[7; 32]), Some("admin"));
         assert_eq!((shard.log().applied(), shard.log().durable()), (LogIndex(3), LogIndex(4)));
 
         let index = LogIndex(4);
@@ -111,6 +111,6 @@ fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
         shard
             .apply_committed(&Entry { id, payload }, &mut Outbox::default())
             .expect("the entry is applied");
-        assert_eq!((term, shard.engine().recovery_epoch()), (VOTE.term, 2));
+        assert_eq!((term, shard.queue().recovery_epoch()), (VOTE.term, 2));
     }
 }

@@ -64,7 +64,7 @@ impl Oracle {
         let without_last = without(&golden.contents, &entries[&last]);
         let (shard, recovered, _) = driver::open(&disk, NEXT_MINUTE).expect("the store is intact");
         assert!(recovered.report.torn.is_empty() && !recovered.damaged, "{recovered:?}");
-        let messages = messages(&golden.accepted, shard.engine());
+        let messages = messages(&golden.accepted, shard.queue());
         Self {
             contents: golden.contents.clone(),
             topics: messages.keys().map(|(topic, _)| *topic).collect(),
@@ -204,6 +204,6 @@ fn started_twice(contents: &Contents) -> [State; 2] {
         let opened = driver::open(&disk, NEXT_MINUTE);
         let (shard, recovered, _) = opened.expect("the store is intact");
         assert!(!recovered.damaged);
-        shard.engine().chunks()
+        shard.queue().chunks()
     })
 }

@@ -48,7 +48,7 @@ fn fixture(shutdown: Shutdown) -> Fixture {
     driver.publish(&mut again, &messages("fourth", 2));
     driver.publish(&mut late, &messages("later", 1));
     driver.write_commit_marker();
-    let messages = oracle::messages(&std::mem::take(&mut driver.accepted), driver.shard.engine());
+    let messages = oracle::messages(&std::mem::take(&mut driver.accepted), driver.shard.queue());
     if shutdown == Shutdown::Closed {
         let closed = driver.shard.shut_down(&mut Outbox::default());
         closed.expect("the in-memory disk never fails");
@@ -90,7 +90,7 @@ impl Fixture {
                 }
                 Err(error) => panic!("{what}: {error}"),
             }
-            let next = shard.engine().topic_view(topic).map(|topic| topic.next);
+            let next = shard.queue().topic_view(topic).map(|topic| topic.next);
             assert!(
                 next.is_none_or(|next| next > offset),
                 "{what}: the offset would be assigned again"
@@ -118,14 +118,14 @@ fn salvage_and_check(fixture: &Fixture, lost: &[u64]) {
     fixture.check(lost, &driver.shard);
     let names = [("orders", "shop", 8), ("audit", "web", 3), ("late", "night", 5)];
     for (name, id, sent) in names {
-        let topic = driver.shard.engine().topic_id(name);
+        let topic = driver.shard.queue().topic_id(name);
         if topic.is_none() {
             continue;
         }
         let [mut producer] = driver.producers([(name, id)]);
         resume_producer(fixture, lost, &mut driver, &mut producer, sent);
     }
-    let added = oracle::messages(&std::mem::take(&mut driver.accepted), driver.shard.engine());
+    let added = oracle::messages(&std::mem::take(&mut driver.accepted), driver.shard.queue());
     assert!(!added.is_empty());
     for &(topic, offset) in added.keys() {
         assert!(
@@ -134,7 +134,7 @@ fn salvage_and_check(fixture: &Fixture, lost: &[u64]) {
         );
     }
     driver.write_commit_marker();
-    let state = driver.shard.engine().chunks().into_iter();
+    let state = driver.shard.queue().chunks().into_iter();
     let mut expected = Queue::restore(Options::default(), state).expect("a queue wrote it");
     drop(driver);
 
@@ -143,7 +143,7 @@ fn salvage_and_check(fixture: &Fixture, lost: &[u64]) {
     assert!(!recovered.damaged);
     again.check(lost, &shard);
     // Each startup ends with the record of a new identity.
-    let queue = shard.engine();
+    let queue = shard.queue();
     let identity = queue.identity().expect("it has logged one");
     let index = millpond_protocol::LogIndex(shard.log().applied().0);
     expected.recover_identity(index, queue.last_timestamp(), identity);

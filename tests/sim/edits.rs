@@ -53,7 +53,7 @@ impl World {
             return;
         };
         let now = shard.now();
-        let queue = shard.engine();
+        let queue = shard.queue();
         let running: Vec<_> = queue.bulk_actions_to_read().collect();
         if running.is_empty() {
             return;
@@ -87,7 +87,7 @@ impl World {
                 at,
             )),
             EditNote::Step { job, offsets } => {
-                shard.engine().bulk_action_status(*job).ok().map(|status| {
+                shard.queue().bulk_action_status(*job).ok().map(|status| {
                     changed_before = Some(status.changed);
                     for other in &mut self.machine.edits {
                         if matches!(other.note, EditNote::Step { job: of, .. } if of == *job) {
@@ -129,7 +129,7 @@ impl World {
         let changed: Vec<_> = match (open.note, output) {
             (EditNote::Step { job, offsets }, Output::Done(result)) if result.is_ok() => {
                 let status =
-                    shard.engine().bulk_action_status(job).expect("the job has just had a step");
+                    shard.queue().bulk_action_status(job).expect("the job has just had a step");
                 self.record_job(&status);
                 // A step's result names no offsets, so they are known only if it changed them all.
                 let has_changed_all =
@@ -160,7 +160,7 @@ impl World {
     /// Records the progress of every job that the broker knows.
     pub(crate) fn record_jobs(&mut self, shard: &SimShard) {
         if self.plan.has_operator {
-            for status in shard.engine().list_bulk_actions(&call::ListBulkActions::default()) {
+            for status in shard.queue().list_bulk_actions(&call::ListBulkActions::default()) {
                 if !status.edit.action.is_for_dead_letters() {
                     self.record_job(&status);
                 }

@@ -30,7 +30,7 @@ impl World {
         sub: SubNo,
         now: Timestamp,
     ) -> Option<Vec<Explanation>> {
-        let queue = shard.engine();
+        let queue = shard.queue();
         let (topic, id) = observe::ids(queue, &self.plan, sub)?;
         let is_idle =
             !shard.has_unapplied_records() && queue.next_wakeup(now).is_none_or(|at| at > now);

@@ -102,8 +102,7 @@ impl World {
     /// Records the state of the subscription with the rules, if records have been applied since the last sample. It
     /// must be called before their responses and deliveries are recorded.
     pub(crate) fn record_flow(&mut self, shard: &SimShard) {
-        if self.plan.flow.is_some() && self.machine.sampled_at != shard.engine().last_timestamp().0
-        {
+        if self.plan.flow.is_some() && self.machine.sampled_at != shard.queue().last_timestamp().0 {
             self.sample_flow(shard);
         }
     }
@@ -118,7 +117,7 @@ impl World {
 
     /// Returns whether the breaker is open.
     fn sample_flow(&mut self, shard: &SimShard) -> bool {
-        self.machine.sampled_at = shard.engine().last_timestamp().0;
+        self.machine.sampled_at = shard.queue().last_timestamp().0;
         let Some(seen) = observe::tables(shard, |queue| sample(queue, &self.plan)).flatten() else {
             return false;
         };

@@ -45,7 +45,7 @@ pub fn result_of(lease: LeaseName) -> String {
 impl World {
     /// Notes the IDs in a response, and the result that its request has stored.
     pub(crate) fn note_jobs(&mut self, shard: &SimShard, call: &OpenCall, done: &Done) {
-        let queue = shard.engine();
+        let queue = shard.queue();
         match (&call.note, done) {
             (_, Done::Appended { topic, messages, ids, .. }) => {
                 assert_eq!(ids.len(), messages.len(), "each message has an ID");
@@ -87,7 +87,7 @@ impl World {
         let start = |len: usize| counts.rounds as usize % len.max(1);
         let ids_from = start(jobs.ids.len());
         let results_from = start(jobs.results.len());
-        let sub = observe::ids(shard.engine(), &self.plan, 0);
+        let sub = observe::ids(shard.queue(), &self.plan, 0);
         let fault = observe::tables(shard, |queue| {
             for (place, known) in jobs.ids.iter().skip(ids_from).take(SAMPLE) {
                 // A deposed leader shows an older state.

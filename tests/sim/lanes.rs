@@ -134,7 +134,7 @@ impl World {
     /// Records the state of the subscription with lanes, if records have been applied since the last sample. It must be
     /// called before their deliveries are recorded.
     pub(crate) fn record_lanes(&mut self, shard: &SimShard) {
-        let at = shard.engine().last_timestamp();
+        let at = shard.queue().last_timestamp();
         if self.plan.lanes.is_some()
             && std::mem::replace(&mut self.machine.lanes_sampled_at, at.0) != at.0
         {
@@ -156,7 +156,7 @@ impl World {
             return;
         }
         let now = shard.now();
-        if shard.engine().next_wakeup(now).is_none_or(|at| at > now) {
+        if shard.queue().next_wakeup(now).is_none_or(|at| at > now) {
             self.stats.counts.lanes_idle += 1;
             self.sample_lanes(shard, now, LaneEvent::Idle);
         }
@@ -184,7 +184,7 @@ impl World {
     }
 
     fn read_new_labels(&mut self, shard: &SimShard) {
-        let queue = shard.engine();
+        let queue = shard.queue();
         let topic =
             queue.topic_id(&self.plan.target(SUB).topic).and_then(|id| queue.topic_view(id));
         let Some((plan, topic)) = self.plan.lanes.clone().zip(topic) else {
@@ -224,7 +224,7 @@ impl World {
             self.machine.round_by(due);
         }
         if self.is_draining && self.plan.lanes.is_some() {
-            self.unblock_keys(shard.engine());
+            self.unblock_keys(shard.queue());
         }
     }
 

@@ -19,8 +19,8 @@ pub struct Ledgers {
 
 impl Ledgers {
     pub fn check(&mut self, shard: &SimShard, plan: &Plan) {
-        let queue = shard.engine();
-        let at = shard.engine().last_timestamp();
+        let queue = shard.queue();
+        let at = shard.queue().last_timestamp();
         for (_, id) in (0..plan.subs.len()).filter_map(|sub| observe::ids(queue, plan, sub)) {
             let ledger = queue.ledger(id).expect("every world is at the newest level");
             let (latest_at, latest) = self.latest.entry(id).or_default();

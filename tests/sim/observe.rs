@@ -20,13 +20,13 @@ const ROWS: usize = 64;
 /// Runs a query that may read the queue's tables. Returns `None` if a page could not be read, which leaves the result
 /// incomplete. A pending power loss can strike at the simulator's own reads as well as at the broker's.
 pub fn tables<T>(shard: &SimShard, query: impl FnOnce(&Queue) -> T) -> Option<T> {
-    let result = query(shard.engine());
-    shard.engine().table_fault().is_none().then_some(result)
+    let result = query(shard.queue());
+    shard.queue().table_fault().is_none().then_some(result)
 }
 
 /// Returns a topic's state and its readable messages from offset `from` on.
 pub fn topic(shard: &SimShard, plan: &Plan, no: TopicNo, from: u64) -> Option<TopicSeen> {
-    let queue = shard.engine();
+    let queue = shard.queue();
     let id = queue.topic_id(&plan.topics[no].name)?;
     let view = queue.topic_view(id)?;
     let from = from.max(view.first.0);
@@ -42,7 +42,7 @@ pub fn topic(shard: &SimShard, plan: &Plan, no: TopicNo, from: u64) -> Option<To
 /// Returns an offset whose body has not been reclaimed but cannot be read. Dead letters may need offsets that are below
 /// the topic's first.
 pub fn unreadable_body(shard: &SimShard, plan: &Plan, no: TopicNo) -> Option<u64> {
-    let queue = shard.engine();
+    let queue = shard.queue();
     let reader = shard.log().reader();
     let id = queue.topic_id(&plan.topics[no].name)?;
     let mut bodies = Bodies::default();
@@ -54,7 +54,7 @@ pub fn unreadable_body(shard: &SimShard, plan: &Plan, no: TopicNo) -> Option<u64
 
 /// Returns a segment that neither recovery nor any message needs.
 pub fn dead_segment(shard: &SimShard) -> Option<SegmentInfo> {
-    let queue = shard.engine();
+    let queue = shard.queue();
     let log = shard.log();
     let is_dead = |span: &TopicSpan| {
         queue.live_between(TopicId(span.topic), Offset(span.first_offset), Offset(span.end_offset))

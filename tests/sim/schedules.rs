@@ -181,7 +181,7 @@ fn check_schedule(
     every_us: u64,
 ) -> Result<u64, String> {
     let now = shard.now();
-    let found = shard.engine().schedule::<CronCalendar>(&target(name), now);
+    let found = shard.queue().schedule::<CronCalendar>(&target(name), now);
     let found = found.map_err(|error| error.message)?;
     let [origin] = known.origins[..] else {
         return Err("a slot was counted twice or not at all".to_owned());
@@ -204,7 +204,7 @@ fn check_schedule(
 
 /// Reads the slots of a schedule's messages from the log. Fails if one was published early, or cannot be read.
 fn fired_slots(shard: &SimShard, name: &str) -> Result<Vec<u64>, String> {
-    let queue = shard.engine();
+    let queue = shard.queue();
     let reader = shard.log().reader();
     let topic = queue.topic_id(TOPIC).ok_or("its topic is lost")?;
     let mut slots = Vec::new();

@@ -193,7 +193,7 @@ impl World {
     /// Sends the responses and deliveries in the outbox, and starts its background jobs.
     pub(crate) fn flush(&mut self, shard: &mut SimShard) {
         // As in the real runner, outputs that may lack unreadable rows are not sent. The shard stops in this round.
-        if shard.engine().table_fault().is_some() {
+        if shard.queue().table_fault().is_some() {
             return;
         }
         // A member is sampled only while it serves, which its round checks.
@@ -247,7 +247,7 @@ impl World {
                     self.record(Event::SessionOpened { session });
                 }
                 // As in `record_floors`, a seek in steps may yet move this floor back.
-                if !shard.engine().has_bulk_operations() {
+                if !shard.queue().has_bulk_operations() {
                     self.record(Event::Floor { sub, floor });
                 }
             }

@@ -52,7 +52,7 @@ pub(crate) fn end_first_start(data: &Path) -> Result<(), StartError> {
 
 /// Returns whether the log has a token. Such a log is not new, even if it was copied into a directory that was.
 pub(crate) fn has_tokens(shard: &Shard<Store, SystemClock>) -> bool {
-    shard.engine().stored_tokens(None).next().is_some()
+    shard.queue().stored_tokens(None).next().is_some()
 }
 
 /// Gives a new single broker the token that its operator has chosen. Any other only warns if it lacks that token.
@@ -76,7 +76,7 @@ pub(crate) fn adopt_chosen(
 
 /// Warns if data that is not new lacks the operator's token. It may have been revoked, so it is not added.
 pub(crate) fn warn_if_unknown(hash: [u8; 32], shard: &Shard<Store, SystemClock>) {
-    if shard.engine().token_by_hash(&hash).is_none() {
+    if shard.queue().token_by_hash(&hash).is_none() {
         tracing::warn!(
             "the token in {TOKEN_VARIABLE} or `cluster.first_token_file` is not accepted, because it applies only to an \
              empty data directory; create further tokens with `millpond token new`, or restore with --admin-token-file"
@@ -152,10 +152,10 @@ pub(crate) fn adopt(
     hash: [u8; 32],
     shard: &mut Shard<Store, SystemClock>,
 ) -> io::Result<()> {
-    if shard.engine().token_by_hash(&hash).is_some() {
+    if shard.queue().token_by_hash(&hash).is_some() {
         return Ok(());
     }
-    let is_taken = |name: &str| shard.engine().stored_tokens(None).any(|(taken, _)| taken == name);
+    let is_taken = |name: &str| shard.queue().stored_tokens(None).any(|(taken, _)| taken == name);
     let mut free = name.to_owned();
     let mut number = 1;
     while is_taken(&free) {
@@ -163,7 +163,7 @@ pub(crate) fn adopt(
         free = format!("{name}-{number}");
     }
     shard.add_token(&free, hash).map_err(io::Error::other)?;
-    match shard.engine().token_by_hash(&hash) {
+    match shard.queue().token_by_hash(&hash) {
         Some(_) => Ok(()),
         None => Err(io::Error::other(
             "the chosen first token cannot be added: there are too many tokens, or `first_token` is too long",
@@ -180,7 +180,7 @@ pub(crate) fn create(
     file: Option<&Path>,
 ) -> io::Result<Option<String>> {
     let now = shard.now();
-    let has_admin = shard.engine().stored_tokens(None).any(|(_, token)| {
+    let has_admin = shard.queue().stored_tokens(None).any(|(_, token)| {
         let is_valid = token.limits.expires_at.is_none_or(|at| now < at);
         is_valid && token.limits.allows(Action::Admin, None)
     });
@@ -192,7 +192,7 @@ pub(crate) fn create(
         replace(file, format!("{text}\n").as_bytes(), Readers::Owner)?;
     }
     shard.add_token(name, hash).map_err(io::Error::other)?;
-    if shard.engine().token_by_hash(&hash).is_none() {
+    if shard.queue().token_by_hash(&hash).is_none() {
         tracing::warn!(
             name,
             "the first token was not created: an expired or scoped token has its name, or there are too many tokens"

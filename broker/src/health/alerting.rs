@@ -128,7 +128,7 @@ impl Health {
         let (shard, _) = self.inner.shard.get()?;
         let watched = shard.inspect(|shard| {
             let now = shard.now();
-            shard.engine().counted_since().map_or(0, |at| now.ms_since(at))
+            shard.queue().counted_since().map_or(0, |at| now.ms_since(at))
         });
         let watched_ms = timeout(SCRAPE_TIMEOUT, watched).await.ok()?.ok()?;
         let everything = TokenLimits::default();

@@ -25,7 +25,7 @@ pub(super) struct Figures {
 impl Figures {
     /// Adds the figures of a slice. The shard's thread is busy meanwhile, so the rows become samples only later.
     pub fn collect(&mut self, shard: &dyn ShardView, slice: StatusSlice<'_>) {
-        let queue = shard.engine();
+        let queue = shard.queue();
         for id in slice.topics.iter().map(|view| view.id) {
             let counts = (queue.dropped_by_limit(id), queue.unclaimed_count(id));
             self.topics.push(counts);

@@ -263,7 +263,7 @@ impl Health {
         let query = shard.inspect(|shard| {
             let mut findings = shard.findings();
             findings.extend(own::of_clock(shard.now()));
-            (findings, shard.history_limits(), shard.engine().fixed_bytes(), shard.now())
+            (findings, shard.history_limits(), shard.queue().fixed_bytes(), shard.now())
         });
         let (findings, history_limits, queue_bytes, now) = query.await?;
         self.memory.charge_queues(queue_bytes);

@@ -237,7 +237,7 @@ impl DeliveryWriter<'_> {
             let subscription = self.subscription;
             let query = self.context.shard.inspect(move |shard| {
                 let now = shard.now();
-                shard.engine().stream_history(subscription, now)
+                shard.queue().stream_history(subscription, now)
             });
             history = query.await?;
         }

@@ -199,7 +199,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 }
                 self.take_input()?;
             }
-            self.replica.status.lock().level = self.shard.engine().level();
+            self.replica.status.lock().level = self.shard.queue().level();
             self.report_to_cluster();
             // 3. Do the maintenance, which every member does for its own log.
             //    It pauses so that a copy can be installed, unless a write is waiting for it to free space.
@@ -350,7 +350,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         {
             let _ = events.send(LeaderEvent::Serving(Serving {
                 store_id: self.shard.log().store_id(),
-                identity: self.shard.engine().identity(),
+                identity: self.shard.queue().identity(),
                 recovery_epoch,
                 began: Instant::now(),
             }));

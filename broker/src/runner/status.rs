@@ -24,7 +24,7 @@ impl<S: Storage> ShardHandle<S> {
         loop {
             let slice = self.inspect_slice(move |shard| {
                 let now = shard.now();
-                let slice = scan.advance(shard.engine(), now);
+                let slice = scan.advance(shard.queue(), now);
                 let is_last = slice.is_last;
                 collect(&mut figures, shard, slice);
                 let summary = is_last.then(|| shard.status_summary(scan.limits()));

@@ -18,7 +18,7 @@ use crate::status::finding::Finding;
 
 /// The access to the shard that a query gets between rounds.
 pub trait ShardView {
-    fn engine(&self) -> &Queue;
+    fn queue(&self) -> &Queue;
     fn status_summary(&self, limits: &TokenLimits) -> StatusView;
     fn store_id(&self) -> [u8; 16];
     fn log_space(&self) -> LogSpace;
@@ -50,8 +50,8 @@ pub trait ShardView {
 }
 
 impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
-    fn engine(&self) -> &Queue {
-        Shard::engine(self)
+    fn queue(&self) -> &Queue {
+        Shard::queue(self)
     }
 
     fn status_summary(&self, limits: &TokenLimits) -> StatusView {
@@ -111,7 +111,7 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
     }
 
     fn lane_counts(&self, id: SubscriptionId) -> Option<LaneCounts> {
-        lanes::counts(Shard::engine(self), id)
+        lanes::counts(Shard::queue(self), id)
     }
 
     fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice {

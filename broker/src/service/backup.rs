@@ -167,7 +167,7 @@ async fn try_capture(
 ) -> Result<BackupPlan, ReadFailure> {
     let stopped = || WireError::new(ErrorCode::Recovering, "the broker is shutting down");
     // The level never falls, so the capture has at least this one.
-    let level = context.shard.inspect(|shard| shard.engine().level()).await;
+    let level = context.shard.inspect(|shard| shard.queue().level()).await;
     let level = level.map_err(|_| stopped())?;
     let suffix = if level >= Level::Tasks.number() { ALLOWS_COMPRESSION } else { &[] };
     let (reply, response) = oneshot::channel();
@@ -197,7 +197,7 @@ async fn try_capture(
     // An entry's identity never changes, so it can be read after the capture.
     let indexes = [plan.index, previous_index].map(millpond_protocol::LogIndex);
     let identities = context.shard.inspect(move |shard| {
-        indexes.map(|index| shard.engine().identity_at(index).map(|identity| identity.0))
+        indexes.map(|index| shard.queue().identity_at(index).map(|identity| identity.0))
     });
     let [identity, previous_identity] = identities.await.map_err(|_| stopped())?;
     plan.identity = identity.filter(|_| level >= Level::Holds.number());

@@ -242,7 +242,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns the queue, for reading.
     #[must_use]
-    pub fn engine(&self) -> &Queue {
+    pub fn queue(&self) -> &Queue {
         &self.queue
     }
 

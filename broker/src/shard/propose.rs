@@ -143,7 +143,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 record @ (Record::Lanes(_)
                 | Record::Expire(Expired::Subscription { .. })
                 | Record::Tasks(_)
-                | Record::Steer(_)
+                | Record::Edit(_)
                 | Record::Groups(_)),
             ) => self.push(&record, Origin::Own),
             Proposal::Log(record) => {

@@ -31,7 +31,7 @@ impl Queue {
     ) -> Result<Record<'a>, WireError> {
         let (outputs, messages) = self.find_outputs(Some(ack), topics, messages, finishing, now)?;
         self.reserve_outputs(Some(ack), &outputs, messages, false, now)?;
-        Ok(Record::Step(Box::new(AckAndPublishRecord { ack, outputs, messages })))
+        Ok(Record::AckAndPublish(Box::new(AckAndPublishRecord { ack, outputs, messages })))
     }
 
     /// Divides a request's messages among their topics, and looks up their keys. Also returns the bytes that they take.

@@ -28,7 +28,7 @@ impl Queue {
             Record::SubscriptionUpdate { patch, .. } => {
                 patch.dead_letter.as_deref().map_or(0, |name| self.new_topic_bytes(name))
             }
-            Record::Labelled(record) => match &**record {
+            Record::SqsQueue(record) => match &**record {
                 SqsQueueRecord::Create { topic, subscription, .. }
                 | SqsQueueRecord::CreateWithRules { topic, subscription, .. } => {
                     let id = self.topics.id_of(topic);

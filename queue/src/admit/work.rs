@@ -48,7 +48,7 @@ impl Queue {
                 let count = keyed.publish.count;
                 self.publish_work(topic, count).max(2 * u64::from(count))
             }
-            Record::Step(record) => (1 + u64::from(record.count())) * SETTLEMENT_WORK,
+            Record::AckAndPublish(record) => (1 + u64::from(record.count())) * SETTLEMENT_WORK,
             Record::Group(record) => (1 + u64::from(record.count())) * MOVE_WORK,
             Record::Groups(GroupsRecord::Step) => GROUP_STEP_COST_MAX,
             Record::Lease { subscription, ranges, .. } => self.lease_work(*subscription, ranges),
@@ -90,8 +90,8 @@ impl Queue {
             }
             Record::EraseFinished { offsets, .. } => each(offsets.len(), SETTLEMENT_WORK),
             Record::RedriveStep { letters, .. } => each(letters.len(), MOVE_WORK),
-            Record::Steer(record) => each(record.items().len(), MOVE_WORK),
-            Record::Labelled(record) => match &**record {
+            Record::Edit(record) => each(record.items().len(), MOVE_WORK),
+            Record::SqsQueue(record) => match &**record {
                 SqsQueueRecord::MoveStep { offsets, .. } => each(offsets.len(), MOVE_WORK),
                 _ => 0,
             },
@@ -118,7 +118,7 @@ impl Queue {
                 let messages = first.0.saturating_sub(topic.first);
                 messages.min(rows).min(STEP_ROWS_MAX as u64)
             }),
-            Record::LetGo { topic, ranges } => self.topics.get(topic).map_or(0, |topic| {
+            Record::Reclaim { topic, ranges } => self.topics.get(topic).map_or(0, |topic| {
                 let messages: u64 = ranges.iter().map(|run| u64::from(run.count)).sum();
                 messages.min(topic.overrides.len()).min(STEP_ROWS_MAX as u64)
             }),

@@ -112,8 +112,8 @@ impl Queue {
                 .collect(),
         };
         match self.identities.current() {
-            Some(identity) => Record::IdentifiedMark(hint, identity),
-            None => Record::Mark(hint),
+            Some(identity) => Record::IdentifiedHint(hint, identity),
+            None => Record::Hint(hint),
         }
     }
 

@@ -104,7 +104,7 @@ impl Queue {
                 self.release_reservation(&keyed.publish);
                 self.publish_keyed(at, keyed)
             }
-            Record::Step(record) => self.ack_and_publish(at, record),
+            Record::AckAndPublish(record) => self.ack_and_publish(at, record),
             Record::Group(record) => self.publish_group(at, record),
             Record::Groups(record) => self.apply_groups(at, record, out),
             Record::Claims(record) => self.apply_claims(at, record),
@@ -115,10 +115,10 @@ impl Queue {
             Record::Save(record) => self.save_values(at, record),
             Record::Named(named) => self.apply_named(at, named, out),
             Record::TimedOut(timed_out) => self.time_out(at, timed_out),
-            Record::Labelled(record) => self.apply_sqs_queue(at, record, out),
+            Record::SqsQueue(record) => self.apply_sqs_queue(at, record, out),
             Record::Lanes(record) => self.apply_lanes(at, record, out),
             Record::Tasks(record) => self.apply_tasks(at, record, out),
-            Record::Steer(record) => self.apply_edits(at, record, out),
+            Record::Edit(record) => self.apply_edits(at, record, out),
             Record::Bulk(record) => self.apply_bulk(at, record, out),
             Record::Schedule(record) => self.apply_schedule(at, record),
             Record::Declared(record) => self.apply_declared(record),
@@ -199,10 +199,10 @@ impl Queue {
                 self.token_add(at, name, hash, limits)
             }
             Record::TokenRevoke { name } => self.token_revoke(name),
-            Record::Mark(_) | Record::IdentifiedMark(..) | Record::Digest(_) => Applied::Done,
+            Record::Hint(_) | Record::IdentifiedHint(..) | Record::Digest(_) => Applied::Done,
             Record::Skip { from, to, messages_max } => self.close_gap(*from, *to, *messages_max),
             Record::Damaged { topic, ranges } => self.damaged(at, *topic, ranges, out),
-            Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges),
+            Record::Reclaim { topic, ranges } => self.reclaim(*topic, ranges),
             Record::ForgetFinished { topic, keep } => self.forget_finished(*topic, *keep),
             Record::EraseFinished { subscription, offsets, before } => {
                 self.erase_finished(*subscription, offsets, *before)

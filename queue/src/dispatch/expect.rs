@@ -31,7 +31,7 @@ impl Queue {
             Record::Keyed(keyed) => {
                 self.expect_publish(&keyed.publish, &keyed.check.repeats, timestamp)
             }
-            Record::Step(request) => {
+            Record::AckAndPublish(request) => {
                 let ack = request.ack;
                 self.expect_ack(ack.subscription, ack.holder, ack.lease);
                 for (publish, check) in request.publishes() {

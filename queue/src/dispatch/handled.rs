@@ -36,7 +36,7 @@ impl Queue {
             |at: &u64| topic.retains(*at) && !topic.dead_letters.offsets().contains(*at);
         let ranges = runs((offsets.start..end).filter(is_message));
         if !ranges.is_empty() {
-            out.push(Proposal::Log(Record::LetGo { topic: id, ranges }));
+            out.push(Proposal::Log(Record::Reclaim { topic: id, ranges }));
         }
     }
 
@@ -81,7 +81,7 @@ impl Queue {
             self.scheduler.timers.arm(Timer::Topic(id), now);
         }
         if !ranges.is_empty() {
-            out.push(Proposal::Log(Record::LetGo { topic: id, ranges }));
+            out.push(Proposal::Log(Record::Reclaim { topic: id, ranges }));
         }
     }
 }

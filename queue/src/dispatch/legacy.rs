@@ -100,6 +100,6 @@ impl Queue {
             offsets,
             next: Offset(at),
         };
-        out.push(Proposal::Log(Record::Labelled(Box::new(step))));
+        out.push(Proposal::Log(Record::SqsQueue(Box::new(step))));
     }
 }

@@ -74,12 +74,12 @@ impl Queue {
         }
     }
 
-    /// Proposes to go on with a `LetGo` record that has stopped at its limit.
+    /// Proposes to go on with a `Reclaim` record that has stopped at its limit.
     pub(super) fn propose_rest_of_reclaim(&mut self, id: TopicId, out: &mut Vec<Proposal>) {
         let topic = self.topics.get_mut(&id);
         let ranges = topic.map(|topic| std::mem::take(&mut topic.left_to_reclaim));
         if let Some(ranges) = ranges.filter(|ranges| !ranges.is_empty()) {
-            out.push(Proposal::Log(Record::LetGo { topic: id, ranges }));
+            out.push(Proposal::Log(Record::Reclaim { topic: id, ranges }));
         }
     }
 

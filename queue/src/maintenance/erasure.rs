@@ -72,7 +72,7 @@ impl Queue {
         }
         let ranges = self.unneeded_at(now, id, start..end, usize::MAX);
         if !ranges.is_empty() {
-            out.push(Proposal::Log(Record::LetGo { topic: id, ranges }));
+            out.push(Proposal::Log(Record::Reclaim { topic: id, ranges }));
         }
     }
 
@@ -98,7 +98,7 @@ impl Queue {
         runs
     }
 
-    /// Continues a search by one step, and returns the contents of the `LetGo` records that it calls for. It does not pass
+    /// Continues a search by one step, and returns the contents of the `Reclaim` records that it calls for. It does not pass
     /// a topic that has yet to end a history which was over at `began`.
     pub fn search_spent(
         &self,

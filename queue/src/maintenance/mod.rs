@@ -117,7 +117,7 @@ impl Queue {
     }
 
     /// Returns up to `max` runs of messages in `first..end` that are no longer needed but not yet reclaimed. A
-    /// [`Record::LetGo`](crate::Record::LetGo) must reclaim them before the log drops their bodies.
+    /// [`Record::Reclaim`](crate::Record::Reclaim) must reclaim them before the log drops their bodies.
     #[must_use]
     pub fn unneeded_between(
         &self,

@@ -24,7 +24,7 @@ impl Queue {
     ) -> Option<Record<'static>> {
         let may_cascade = match record {
             Record::Redrive { .. } | Record::Bulk(BulkRecord::Redrive(_)) => true,
-            Record::Steer(edit) => match &**edit {
+            Record::Edit(edit) => match &**edit {
                 EditRecord::Edit { change, .. } => self.cascade_of(change).is_some(),
                 EditRecord::Resent { .. } => self.has_level(Level::Failures),
                 EditRecord::StartBulkAction(plan) | EditRecord::StartCounted(plan, _) => {

@@ -228,9 +228,9 @@ pub enum Record<'a> {
     },
     /// A recovery hint: the state, at the start of this commit group, of the topics and producers that the group
     /// touches. It has no effect unless earlier entries are lost. Recovery then uses it to work out what they changed.
-    Mark(RecoveryHint<'a>),
-    /// A recovery hint with the current identity, which takes the place of `Mark` once there is one.
-    IdentifiedMark(RecoveryHint<'a>, Identity),
+    Hint(RecoveryHint<'a>),
+    /// A recovery hint with the current identity, which takes the place of `Hint` once there is one.
+    IdentifiedHint(RecoveryHint<'a>, Identity),
     /// Reports messages whose bodies are unreadable. Queue subscriptions dead-letter them.
     Damaged {
         topic: TopicId,
@@ -238,7 +238,7 @@ pub enum Record<'a> {
     },
     /// Reclaims messages that are no longer needed, so that the log can drop their bodies. Handled dead letters in
     /// these ranges are removed as well.
-    LetGo {
+    Reclaim {
         topic: TopicId,
         ranges: Vec<OffsetRun>,
     },
@@ -270,7 +270,7 @@ pub enum Record<'a> {
     Keyed(Box<KeyedPublish<'a>>),
     Claims(Box<ClaimRecord>),
     /// Acknowledges one message and publishes others, or does nothing.
-    Step(Box<AckAndPublishRecord<'a>>),
+    AckAndPublish(Box<AckAndPublishRecord<'a>>),
     /// Starts groups or adds parts to one, with or without an ack. It needs `Level::Outages`.
     Group(Box<GroupRecord<'a>>),
     /// It needs `Level::Outages`.
@@ -286,11 +286,11 @@ pub enum Record<'a> {
     Save(SaveRecord),
     Named(Box<NamedRecord<'a>>),
     TimedOut(TimedOutRecord),
-    Labelled(Box<SqsQueueRecord>),
+    SqsQueue(Box<SqsQueueRecord>),
     Lanes(Box<LaneRecord>),
     /// It needs `Level::Tasks`.
     Tasks(Box<TaskRecord>),
-    Steer(Box<EditRecord>),
+    Edit(Box<EditRecord>),
     Schedule(Box<ScheduleRecord>),
     Declared(Box<DeclaredRecord>),
     Bulk(BulkRecord),
@@ -340,7 +340,7 @@ pub struct LeaseRange {
 
 impl From<EditRecord> for Record<'_> {
     fn from(record: EditRecord) -> Self {
-        Self::Steer(Box::new(record))
+        Self::Edit(Box::new(record))
     }
 }
 

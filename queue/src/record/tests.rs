@@ -102,7 +102,7 @@ fn the_bytes_of_a_lease_and_a_commit_are_fixed_for_ever() {
 fn the_bytes_of_cold_records_are_fixed_for_ever() {
     let create = Record::TopicCreate { name: "a", config: TopicConfig::default() };
     assert_eq!(bytes_of(&create), [1, b'a', 0, 0, 0, 0, 0]);
-    let mark = Record::Mark(RecoveryHint {
+    let mark = Record::Hint(RecoveryHint {
         next_topic: 2,
         next_subscription: 3,
         next_producer: 4,
@@ -335,7 +335,7 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         dead_letter: Some(Some(DeadLetterLink { topic: "d".into(), max_deliveries: 5 })),
         is_setting: true,
     };
-    let sqs_queue = |record| Record::Labelled(Box::new(record));
+    let sqs_queue = |record| Record::SqsQueue(Box::new(record));
     let fair = SqsQueueRecord::ShareFairly { subscription, change: QueueChange::default() };
     let named = Record::Named(Box::new(NamedRecord { consumer: "w".into(), record: take.clone() }));
     let rewind = Record::SubscriptionRewind {
@@ -348,7 +348,7 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
     let golden: [(Record<'_>, u8, &[u8]); 13] = [
         (rewind, 16, &[3, 2, 7, 1, 9]),
         (Record::Identity(IdentityRecord { identity, store }), 96, &[5, 6]),
-        (Record::IdentifiedMark(RecoveryHint::default(), identity), 97, &[0, 0, 0, 0, 0, 5]),
+        (Record::IdentifiedHint(RecoveryHint::default(), identity), 97, &[0, 0, 0, 0, 0, 5]),
         (Record::ForgetFinished { topic: TopicId(3), keep: 9 }, 47, &[3, 9]),
         (
             Record::EraseFinished { subscription, offsets: vec![Offset(7)], before: Timestamp(9) },

@@ -122,7 +122,7 @@ impl Task {
     pub fn of(record: &Record<'_>) -> Self {
         match record {
             Record::Bulk(BulkRecord::Step { id, .. }) => Self::Reset(*id),
-            Record::Steer(edit) => match **edit {
+            Record::Edit(edit) => match **edit {
                 EditRecord::BulkActionStep { bulk_action, .. }
                 | EditRecord::BulkActionStepSkipping { bulk_action, .. }
                 | EditRecord::CancelBulkAction { bulk_action } => Self::BulkAction(bulk_action),

@@ -7,7 +7,7 @@ use super::*;
 use crate::OffsetRun;
 
 fn reclaim(rig: &mut Rig, topic: TopicId, ranges: Vec<OffsetRun>) {
-    assert_eq!(rig.apply(&Record::LetGo { topic, ranges }), Applied::Done);
+    assert_eq!(rig.apply(&Record::Reclaim { topic, ranges }), Applied::Done);
 }
 
 fn run(offset: u64, count: u32) -> OffsetRun {

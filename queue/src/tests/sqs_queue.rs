@@ -10,7 +10,7 @@ use crate::{
 
 impl Rig {
     fn sqs_queue(&mut self, record: SqsQueueRecord) -> Result<Applied, ErrorCode> {
-        match self.apply(&Record::Labelled(Box::new(record))) {
+        match self.apply(&Record::SqsQueue(Box::new(record))) {
             Applied::Error(error) => Err(error.code),
             outcome => Ok(outcome),
         }

@@ -402,7 +402,7 @@ impl World {
         holding.retain(|key, claimant| !(self.claims[key].is_unique && is_handed_on(*claimant)));
         let outcome = self.apply(&record);
         let expected = self.store(choices, &mut holding);
-        let Applied::Step { result, .. } = &outcome else {
+        let Applied::AckAndPublish { result, .. } = &outcome else {
             panic!("{outcome:?}");
         };
         assert_eq!((&outputs_of(result), stored_by(&outcome)), (&expected, stored_of(&expected)));

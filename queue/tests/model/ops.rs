@@ -605,7 +605,7 @@ impl World {
         let max = 1 + usize::from(c % 8);
         let mut ranges = self.core.unneeded_between(topic, Offset(0), end, max);
         ranges.push(OffsetRun { offset: Offset(u64::from(c % 16)), count: 3 });
-        self.commit(&Record::LetGo { topic, ranges });
+        self.commit(&Record::Reclaim { topic, ranges });
     }
 
     fn step_dead(&mut self, kind: Kind, a: u8, b: u8, c: u8) {

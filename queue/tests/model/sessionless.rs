@@ -223,7 +223,7 @@ impl World {
             }
             other => panic!("no operation for {other:?}"),
         };
-        self.commit(&Record::Labelled(Box::new(record)));
+        self.commit(&Record::SqsQueue(Box::new(record)));
     }
 }
 

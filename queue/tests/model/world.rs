@@ -84,7 +84,7 @@ impl World {
 
     /// Round-trips a record through its log encoding, applies it to the core and the model, and compares the results.
     pub fn commit(&mut self, record: &Record<'_>) -> Applied {
-        if matches!(record, Record::Steer(_)) {
+        if matches!(record, Record::Edit(_)) {
             self.adopt_due_times();
         }
         let mut effects = Vec::new();

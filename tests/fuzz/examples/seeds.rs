@@ -311,7 +311,7 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
             limits
         }),
         Record::TokenRevoke { name: "a" },
-        Record::Mark(RecoveryHint {
+        Record::Hint(RecoveryHint {
             next_topic: 2,
             next_subscription: 2,
             next_producer: 2,
@@ -344,7 +344,7 @@ fn sessionless_records(messages: &[u8]) -> Vec<Record<'_>> {
     let subscription = SubscriptionId(1);
     let delivery = Delivery(1);
     let lease = |offset| LeaseName { offset: Offset(offset), delivery };
-    let sqs_queue = |record| Record::Labelled(Box::new(record));
+    let sqs_queue = |record| Record::SqsQueue(Box::new(record));
     let link = DeadLetterLink { topic: "failed".to_owned(), max_deliveries: 1 };
     let hide = TakenSettlement {
         lease: lease(0),

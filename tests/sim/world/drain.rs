@@ -74,10 +74,10 @@ impl World {
             Client::Timekeeper(keeper) => keeper.is_done(),
             Client::Visitor(visitor) => visitor.is_done(),
             Client::Tasks(_) => self.tasks.as_ref().is_some_and(|it| it.is_drained()),
-            Client::Operator(_) => shard.engine().running_bulk_actions().next().is_none(),
+            Client::Operator(_) => shard.queue().running_bulk_actions().next().is_none(),
         });
         done && (0..self.plan.subs.len())
-            .all(|sub| observe::backlog(shard.engine(), &self.plan, sub) == Some(0))
+            .all(|sub| observe::backlog(shard.queue(), &self.plan, sub) == Some(0))
     }
 
     /// Checks the slots of the schedules on the broker that serves. `end` reports it if there is none.
@@ -105,7 +105,7 @@ impl World {
             _ => None,
         })?;
         self.stats.counts.subscriptions_expired += visitor.expired;
-        visitor.check(self.machine.shard.as_ref()?.engine())
+        visitor.check(self.machine.shard.as_ref()?.queue())
     }
 
     /// Records the final state of every topic and subscription.
@@ -131,7 +131,7 @@ impl World {
                 end.topics.extend(observe::topic(&shard, &self.plan, no, 0));
             }
             for sub in 0..self.plan.subs.len() {
-                end.subs.extend(observe::subscription(shard.engine(), &self.plan, sub));
+                end.subs.extend(observe::subscription(shard.queue(), &self.plan, sub));
             }
         }
         let letters = end.subs.iter().map(|sub| sub.letters.len() as u64);
@@ -146,9 +146,9 @@ impl World {
         match &self.machine.shard {
             None => all.push("the broker is not running".to_owned()),
             Some(shard) => {
-                all.extend(self.tasks.iter().flat_map(|it| it.stuck(shard.engine())));
+                all.extend(self.tasks.iter().flat_map(|it| it.stuck(shard.queue())));
                 for sub in 0..self.plan.subs.len() {
-                    let end = observe::subscription(shard.engine(), &self.plan, sub);
+                    let end = observe::subscription(shard.queue(), &self.plan, sub);
                     all.push(format!("subscription {sub}: {end:?}"));
                 }
             }

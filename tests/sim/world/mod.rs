@@ -597,7 +597,7 @@ impl World {
     /// Records each admin operation a second time, now that it has been applied: responses sent since the first record
     /// may predate it. A full disk can delay the commit to a later round, and a seek or a purge can take several.
     fn record_applied_admin(&mut self, shard: &SimShard) {
-        if shard.engine().has_bulk_operations() {
+        if shard.queue().has_bulk_operations() {
             return;
         }
         for admin in std::mem::take(&mut self.machine.pending_admin) {
@@ -628,7 +628,7 @@ impl World {
     fn record_initial_floors(&mut self, shard: &SimShard) {
         for sub in 0..self.plan.subs.len() {
             if !self.has_initial_floor[sub]
-                && let Some(floor) = observe::floor(shard.engine(), &self.plan, sub)
+                && let Some(floor) = observe::floor(shard.queue(), &self.plan, sub)
             {
                 self.has_initial_floor[sub] = true;
                 self.record(Event::Floor { sub, floor });
@@ -667,11 +667,11 @@ impl World {
         self.ledgers.check(shard, &self.plan);
         self.look_up_jobs(shard);
         // A seek that began before a crash moves its ack floor back in steps, with no further event.
-        if shard.engine().has_bulk_operations() {
+        if shard.queue().has_bulk_operations() {
             return;
         }
         for sub in 0..self.plan.subs.len() {
-            if let Some(floor) = observe::floor(shard.engine(), &self.plan, sub) {
+            if let Some(floor) = observe::floor(shard.queue(), &self.plan, sub) {
                 self.record(Event::Floor { sub, floor });
             }
         }

@@ -24,7 +24,7 @@ pub(super) async fn check(context: &Context, repository: &Repository, number: u6
         return;
     };
     let kinship = context.shard.inspect(move |shard| {
-        (shard.engine().may_descend_from(&store_id), shard.store_id() == store_id)
+        (shard.queue().may_descend_from(&store_id), shard.store_id() == store_id)
     });
     let Ok((descends, is_same_store)) = kinship.await else {
         return;

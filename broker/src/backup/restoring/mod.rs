@@ -178,7 +178,7 @@ fn adopt(config: &Config, storage: &Store) -> Result<([u8; 16], usize), BackupEr
     if let Some(hash) = config.cluster.added_token_hash {
         first_token::adopt(first_token::DEFAULT_NAME, hash, &mut shard)?;
     }
-    let paused = shard.engine().push_subscriptions().len();
+    let paused = shard.queue().push_subscriptions().len();
     shard.shut_down(&mut Outbox::default()).map_err(io::Error::other)?;
     millpond_wal::set_store_id(storage, store_id)?;
     Ok((store_id, paused))

@@ -150,7 +150,7 @@ type Views = (Vec<TopicView>, Vec<SubscriptionView>);
 impl Cursor {
     fn advance(&mut self, shard: &mut dyn ShardView) -> Views {
         let now = shard.now();
-        let queue = shard.engine();
+        let queue = shard.queue();
         let is_visible = |topic: &str| self.limits.covers(Some(topic));
         self.is_done = queue.list_status_rows(&mut self.rows, now, is_visible);
         let topics = take(&mut self.rows.topics);

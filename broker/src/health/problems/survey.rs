@@ -53,7 +53,7 @@ impl Health {
         while views.len() > 0 {
             let slice = shard.inspect_slice(move |shard| {
                 let now = shard.now();
-                let readings = read_slice(shard.engine(), &mut views, &task_view, now);
+                let readings = read_slice(shard.queue(), &mut views, &task_view, now);
                 (readings, views, now)
             });
             let (readings, rest, now) = slice.await?;

@@ -23,7 +23,7 @@ impl Health {
         let late_after_ms = self.symptoms().late_after_ms();
         let listing = shard.inspect_slice(move |shard| {
             let now = shard.now();
-            read(shard.engine(), &limits, late_after_ms.unwrap_or(u64::MAX), now)
+            read(shard.queue(), &limits, late_after_ms.unwrap_or(u64::MAX), now)
         });
         listing.await
     }

@@ -253,7 +253,7 @@ impl<S: Storage> ShardHandle<S> {
         let (reply, response) = oneshot::channel();
         let query = Box::new(move |shard: &mut dyn ShardView| {
             let result = query(shard);
-            if shard.engine().table_fault().is_none() {
+            if shard.queue().table_fault().is_none() {
                 // The caller may have been cancelled.
                 let _ = reply.send(result);
             }
@@ -365,7 +365,7 @@ impl<S: Storage> ShardThread<S> {
             recorder: None,
         };
         event_loop.copy_tokens();
-        event_loop.pushes.update(event_loop.shard.engine());
+        event_loop.pushes.update(event_loop.shard.queue());
         let pushes = event_loop.pushes.subscribe();
         let waiters = event_loop.waiters.clone();
         let tokens = event_loop.tokens.table.clone();
@@ -547,11 +547,11 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     /// they are never behind a response.
     pub(super) fn flush(&mut self) {
         // The outputs may lack rows that could not be read. The shard stops in this round.
-        if self.shard.engine().table_fault().is_some() {
+        if self.shard.queue().table_fault().is_some() {
             return;
         }
         self.copy_tokens();
-        self.pushes.update(self.shard.engine());
+        self.pushes.update(self.shard.queue());
         self.time.set(self.shard.now());
         if let Some(recorder) = &mut self.recorder {
             recorder.observe(self.shard.round(&self.out));
@@ -562,10 +562,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
 
     /// Replaces the copy of the tokens if one has changed or expired.
     pub(super) fn copy_tokens(&mut self) {
-        let changes = self.shard.engine().token_changes();
+        let changes = self.shard.queue().token_changes();
         if !self.tokens.is_current(changes, || self.shard.now()) {
             let now = self.shard.now();
-            let expired = self.tokens.copy(self.shard.engine(), now);
+            let expired = self.tokens.copy(self.shard.queue(), now);
             self.out.revoked.extend(expired);
         }
     }

@@ -338,7 +338,7 @@ async fn inputs_sent_before_a_stop_are_committed() {
     thread.stop().await.unwrap();
     storage.restart_process();
     let shard = open(&storage);
-    assert!(shard.engine().topic_id("topic-9999").is_some());
+    assert!(shard.queue().topic_id("topic-9999").is_some());
 }
 
 #[test]
@@ -353,11 +353,11 @@ fn a_new_topic_wakes_no_request_that_waits_for_another() {
         waiters.wake(event_loop.shard.round(&out));
     };
     round(&mut event_loop, create(1));
-    let queue = event_loop.shard.engine();
+    let queue = event_loop.shard.queue();
     let topic = queue.topic_id("topic-1").unwrap();
     let finish = waiters.watch_finish(queue, topic, millpond_protocol::Offset(0));
     let watches = [finish, waiters.watch_arrival(b"k")];
     round(&mut event_loop, create(2));
-    assert!(event_loop.shard.engine().topic_id("topic-2").is_some());
+    assert!(event_loop.shard.queue().topic_id("topic-2").is_some());
     assert_eq!(watches.map(|it| it.unwrap().is_woken()), [false; 2]);
 }

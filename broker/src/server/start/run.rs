@@ -42,7 +42,7 @@ pub(super) async fn run(
     tasks.spawn(bodies.clone().retry_failed_reads());
     let serving = Serving {
         store_id: shard.log().store_id(),
-        identity: shard.engine().identity(),
+        identity: shard.queue().identity(),
         recovery_epoch: shard.log().recovery_epoch(),
         began: Instant::now(),
     };

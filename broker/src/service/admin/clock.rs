@@ -70,11 +70,11 @@ pub async fn advance(
 }
 
 fn has_ready(shard: &dyn ShardView, id: SubscriptionId, now: Timestamp) -> bool {
-    let view = shard.engine().subscription_view(id, now);
+    let view = shard.queue().subscription_view(id, now);
     view.is_some_and(|view| view.ready > 0 && !view.paused)
 }
 
 fn has_leases(shard: &dyn ShardView, id: SubscriptionId, now: Timestamp) -> bool {
-    let view = shard.engine().subscription_view(id, now);
+    let view = shard.queue().subscription_view(id, now);
     view.is_some_and(|view| view.in_flight > 0)
 }

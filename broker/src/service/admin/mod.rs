@@ -386,7 +386,7 @@ async fn query<T: Send + 'static>(
 ) -> Result<T, WireError> {
     let result = context.shard.inspect(move |shard| {
         let now = shard.now();
-        query(shard.engine(), now)
+        query(shard.queue(), now)
     });
     result.await.map_err(|_| stopped())?
 }

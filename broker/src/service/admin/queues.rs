@@ -28,7 +28,7 @@ pub async fn settings(
     caller.authorize(action, Some(&at.topic))?;
     let wanted = at.clone();
     let found = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         let id = queue.subscription_id(queue.topic_id(&wanted.topic)?, &wanted.subscription)?;
         Some(QueueSettings {
             labels: queue.labels(id)?,

@@ -16,7 +16,7 @@ pub async fn check_offset(
 ) -> Result<(), ServiceError> {
     let name = topic.to_owned();
     let end = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         Some(queue.topic_view(queue.topic_id(&name)?)?.next)
     });
     // The end only moves forward. The shard will report a topic that does not exist.
@@ -41,10 +41,10 @@ pub async fn resolve_time(
     };
     let name = topic.to_owned();
     let found = context.shard.inspect(move |shard| {
-        let id = shard.engine().topic_id(&name)?;
-        let end = shard.engine().topic_view(id)?.next;
+        let id = shard.queue().topic_id(&name)?;
+        let end = shard.queue().topic_view(id)?.next;
         let ahead_us = time.0.saturating_sub(shard.now().0);
-        Some((id, shard.engine().reference_at(id, time), end, ahead_us))
+        Some((id, shard.queue().reference_at(id, time), end, ahead_us))
     });
     let Some((id, reference, end, ahead_us)) = found.await? else {
         // The shard will report that the topic does not exist.

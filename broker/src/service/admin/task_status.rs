@@ -227,7 +227,7 @@ impl Scope {
                 while rows < SLICE_ROWS
                     && let Some(id) = rest.pop_front()
                 {
-                    rows += QUEUE_ROWS + listing.visit(shard.engine(), id, now);
+                    rows += QUEUE_ROWS + listing.visit(shard.queue(), id, now);
                 }
                 (listing, rest, now)
             });

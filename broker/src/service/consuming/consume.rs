@@ -101,8 +101,8 @@ async fn subscription_exists(context: &Context, open: &OpenConsumer) -> Result<b
     let topic = open.topic.clone();
     let name = open.subscription.clone();
     let found = context.shard.inspect(move |shard| {
-        let topic = shard.engine().topic_id(&topic);
-        topic.and_then(|topic| shard.engine().subscription_id(topic, &name))
+        let topic = shard.queue().topic_id(&topic);
+        topic.and_then(|topic| shard.queue().subscription_id(topic, &name))
     });
     Ok(found.await?.is_some())
 }

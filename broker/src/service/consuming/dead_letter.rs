@@ -89,7 +89,7 @@ impl<'a> FailureReader<'a> {
         let failure_of = |letter: &DeadLetter| {
             let mut failure = from_record(&record, Timestamp(stamp), letter);
             // The record lacks an error that cost no attempt, and one that an operator's rejection has kept.
-            if (letter.code.is_none() || matches!(record.unnamed(), Record::Steer(_)))
+            if (letter.code.is_none() || matches!(record.unnamed(), Record::Edit(_)))
                 && letter.outage_failures().is_some()
                 && let Some((code, text)) = letter.last_error()
             {
@@ -173,7 +173,7 @@ fn from_record(record: &Record<'_>, timestamp: Timestamp, letter: &DeadLetter) -
             code: 0,
             history: failure.history.clone(),
         },
-        Record::Steer(record) => {
+        Record::Edit(record) => {
             let item = record.items().iter().find(|item| item.offset == offset);
             let history = item.map(|item| item.history.clone()).unwrap_or_default();
             let (code, text) = history

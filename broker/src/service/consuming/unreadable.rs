@@ -10,5 +10,5 @@ use crate::service::Context;
 
 /// Returns whether the feature level allows [`Input::SetAside`](crate::shard::io::Input::SetAside).
 pub(crate) async fn can_set_aside(context: &Context) -> bool {
-    context.shard.inspect(|shard| shard.engine().has_level(Level::Holds)).await == Ok(true)
+    context.shard.inspect(|shard| shard.queue().has_level(Level::Holds)).await == Ok(true)
 }

@@ -53,7 +53,7 @@ impl Run<'_> {
         let tasks = self.declarer.tasks.clone();
         let found = self.context.shard.inspect(move |shard| {
             let now = shard.now();
-            let queue = shard.engine();
+            let queue = shard.queue();
             let omitted = queue.declared_schedules().filter(|(name, declared)| {
                 !stated.contains(*name) && !declared.settings.contains_key(IN_TOPIC_FILE)
             });
@@ -107,7 +107,7 @@ impl Run<'_> {
         let target = name.clone();
         let found = self.context.shard.inspect(move |shard| {
             let now = shard.now();
-            observe(shard.engine(), &target, now)
+            observe(shard.queue(), &target, now)
         });
         let Ok(Some(seen)) = found.await else {
             return false;

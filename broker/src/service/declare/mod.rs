@@ -82,7 +82,7 @@ pub(crate) async fn run(
     // A member that has lost its leadership must not judge by its own state.
     admin::run(context, caller, Ping {}).await?;
     let facts =
-        context.shard.inspect(|shard| (shard.engine().has_level(Level::Tasks), shard.store_id()));
+        context.shard.inspect(|shard| (shard.queue().has_level(Level::Tasks), shard.store_id()));
     let (has_level, store_id) = facts.await.map_err(|_| stopped())?;
     let rounded: Wishes;
     let mut wishes = &declaration.wishes;
@@ -223,7 +223,7 @@ impl Run<'_> {
             let names = Vec::from_iter(objects.iter().map(|(name, _)| (*name).clone()));
             let found = self.context.shard.inspect(move |shard| {
                 let now = shard.now();
-                let seen = names.iter().map(|name| observe(shard.engine(), name, now));
+                let seen = names.iter().map(|name| observe(shard.queue(), name, now));
                 (Vec::from_iter(seen), now)
             });
             let (seen, now) = found.await.map_err(|_| stopped())?;
@@ -266,8 +266,8 @@ impl Run<'_> {
         let name = create.name.clone();
         let facts = self.context.shard.inspect(move |shard| {
             let now = shard.now();
-            let found = shard.engine().schedule_topic(&name);
-            let is_refused = shard.engine().is_schedule_refused(&name, now);
+            let found = shard.queue().schedule_topic(&name);
+            let is_refused = shard.queue().is_schedule_refused(&name, now);
             (found.is_some_and(|found| found != topic), is_refused)
         });
         let (is_foreign, is_refused) = facts.await.map_err(|_| stopped())?;
@@ -305,7 +305,7 @@ async fn tasks_of(
         }
     }
     let found = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         for (topic, name) in &unstated {
             if let Some(id) = queue.topic_id(topic).and_then(|id| queue.subscription_id(id, name)) {
                 tasks.add(topic, queue.tasks_of_worker(id, &worker).into_iter());

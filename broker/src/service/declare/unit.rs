@@ -123,7 +123,7 @@ impl Run<'_> {
         }
         let checked = self.context.shard.inspect(move |shard| {
             let mut records = records.iter();
-            records.try_for_each(|record| shard.engine().check_declared(record))
+            records.try_for_each(|record| shard.queue().check_declared(record))
         });
         checked.await.map_err(|_| stopped())
     }

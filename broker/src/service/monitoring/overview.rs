@@ -59,7 +59,7 @@ pub(crate) async fn overview(
     let topic_problems = context.health.topic_problems(&limits).await;
     let topic_problems = topic_problems.map_err(|_| stopped())?;
     let orphans = context.shard.inspect(move |shard| {
-        let visible = shard.engine().orphans().filter(|it| limits.covers(Some(&*it.topic)));
+        let visible = shard.queue().orphans().filter(|it| limits.covers(Some(&*it.topic)));
         visible.take(ORPHANS_MAX).collect::<Vec<_>>()
     });
     let orphans = orphans.await.map_err(|_| stopped())?;
@@ -81,8 +81,8 @@ pub(crate) async fn details(
     let id = view.id;
     let found = context.shard.inspect(move |shard| {
         let now = shard.now();
-        let consumers = shard.engine().consumers(id, CONSUMERS_MAX);
-        let takers = shard.engine().takers(id, CONSUMERS_MAX, now);
+        let consumers = shard.queue().consumers(id, CONSUMERS_MAX);
+        let takers = shard.queue().takers(id, CONSUMERS_MAX, now);
         (consumers, takers, now)
     });
     let (consumers, takers, now) = found.await.map_err(|_| stopped())?;

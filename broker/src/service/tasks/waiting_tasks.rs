@@ -27,7 +27,7 @@ pub(crate) async fn note(context: &Context, reports: Vec<Report>) {
         let resolve = |report: Report| {
             let topic = &report.target.topic;
             let name = &report.target.subscription;
-            match messages::collection(shard.engine(), topic, Some(name)) {
+            match messages::collection(shard.queue(), topic, Some(name)) {
                 Ok(Collection::Subscription(id)) => Some((id, report.release)),
                 _ => None,
             }

@@ -140,8 +140,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 Ok(plan) => {
                     // A bulk action reports its own count.
                     let bulk_action = match (mutation, &plan.record) {
-                        (Mutation::PurgeMatches(_), Record::Steer(start)) => {
-                            Some(Record::Steer(start.clone()))
+                        (Mutation::PurgeMatches(_), Record::Edit(start)) => {
+                            Some(Record::Edit(start.clone()))
                         }
                         (_, record) => self.queue.stepped_purge(record),
                     };

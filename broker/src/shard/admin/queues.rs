@@ -123,7 +123,7 @@ impl<'q> Planner<'q> {
 }
 
 fn record<'a>(record: SqsQueueRecord) -> Record<'a> {
-    Record::Labelled(Box::new(record))
+    Record::SqsQueue(Box::new(record))
 }
 
 fn move_progress(_: &Queue, _: Timestamp, outcome: Applied) -> Result<MoveView, WireError> {

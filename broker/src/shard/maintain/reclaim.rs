@@ -271,7 +271,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     None if self.timestamper.is_manual() && !self.admission.disk_low => {
                         self.maintenance.postponed_marks.push((topic, ranges));
                     }
-                    None => self.push_unawaited(&Record::LetGo { topic, ranges }),
+                    None => self.push_unawaited(&Record::Reclaim { topic, ranges }),
                 }
                 if self.is_group_full_of_inputs() {
                     // A later scan marks the rest.

@@ -22,7 +22,7 @@ impl RecordMessages {
             passed: 0,
             at: PUBLISH_FIXED_BYTES.min(body.len()),
             count: publish_count(body)
-                .filter(|_| !matches!(kind, kind::Keyed | kind::Step | kind::Group)),
+                .filter(|_| !matches!(kind, kind::Keyed | kind::AckAndPublish | kind::Group)),
         }
     }
 

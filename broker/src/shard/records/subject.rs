@@ -84,7 +84,7 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
         | Record::OpenProducer { topic, .. }
         | Record::Trim { topic, .. }
         | Record::Damaged { topic, .. }
-        | Record::LetGo { topic, .. }
+        | Record::Reclaim { topic, .. }
         | Record::ForgetFinished { topic, .. }
         | Record::Expire(Expired::Ttl { topic, .. } | Expired::TopicTtl { topic, .. }) => {
             Topic(*topic)
@@ -114,7 +114,7 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
         Record::Reports(record) => Subscription(record.subscription),
         Record::Save(record) => Subscription(record.subscription),
         Record::TimedOut(record) => Subscription(record.subscription),
-        Record::Step(record) => Subscription(record.ack.subscription),
+        Record::AckAndPublish(record) => Subscription(record.ack.subscription),
         Record::Group(record) => match record.ack {
             Some(ack) => Subscription(ack.subscription),
             None => Topic(record.outputs.first()?.topic),
@@ -135,8 +135,8 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
             }
         },
         Record::Tasks(record) => Subscription(record.subscription),
-        Record::Labelled(record) => sqs_target(record),
-        Record::Steer(record) => edit_target(record)?,
+        Record::SqsQueue(record) => sqs_target(record),
+        Record::Edit(record) => edit_target(record)?,
         Record::Bulk(record) => bulk_target(record)?,
         _ => return None,
     })

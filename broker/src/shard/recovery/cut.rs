@@ -159,13 +159,15 @@ impl TailReader<'_> {
         subject.set(queue, &record);
         self.last_time = time;
         self.first.get_or_insert_with(|| LoggedRecord { position, time, subject: subject.clone() });
-        if matches!(record, Record::Mark(_) | Record::IdentifiedMark(..)) {
+        if matches!(record, Record::Hint(_) | Record::IdentifiedHint(..)) {
             return Ok(());
         }
         let mut publishes = Vec::from_iter(record.as_publish());
         let mut follow_ups = Vec::new();
         match &record {
-            Record::Step(step) => publishes.extend(step.publishes().map(|(publish, _)| publish)),
+            Record::AckAndPublish(step) => {
+                publishes.extend(step.publishes().map(|(publish, _)| publish))
+            }
             Record::Group(group) => {
                 publishes.extend(group.publishes().map(|(publish, _)| publish));
                 let waiting = group.members.iter().filter(|member| member.wait.is_some());

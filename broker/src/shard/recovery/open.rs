@@ -298,7 +298,7 @@ impl Replayer {
         // After a gap, read the entry's recovery hint first. It describes the state before the entry, although it
         // is the entry's last record.
         if self.queue.is_recovering_gap() {
-            let hints = [kind::Mark, kind::IdentifiedMark];
+            let hints = [kind::Hint, kind::IdentifiedHint];
             for record in records().filter(|record| hints.contains(&record.kind)) {
                 let lost = self.recover_gap(&record).map_err(unreadable)?;
                 lost.into_iter().for_each(|row| rows.add(row));
@@ -336,8 +336,8 @@ impl Replayer {
     /// Returns index rows that point these offsets at a lost entry, so that reading one reports corruption.
     fn recover_gap(&mut self, record: &ReplayRecord<'_>) -> Result<Vec<Row>, RecordError> {
         let mark = match Record::decode(record.kind, record.body)? {
-            Record::Mark(mark) => mark,
-            Record::IdentifiedMark(mark, identity) => {
+            Record::Hint(mark) => mark,
+            Record::IdentifiedHint(mark, identity) => {
                 let index = LogIndex(record.place.index.0);
                 self.queue.recover_identity(index, Timestamp(record.stamp), identity);
                 mark

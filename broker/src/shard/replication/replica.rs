@@ -237,7 +237,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 if self.is_group_full_of_inputs() {
                     self.replica_mut().request_reclaim((topic, ranges))
                 } else {
-                    self.push_unawaited(&Record::LetGo { topic, ranges })
+                    self.push_unawaited(&Record::Reclaim { topic, ranges })
                 }
             }
             self.log_digest_alone();

@@ -38,7 +38,7 @@ impl GroupAcks {
     pub fn note(&mut self, record: &Record<'_>) {
         match record {
             Record::Admitted(_) | Record::Append(_) | Record::Keyed(_) | Record::Reports(_) => {}
-            Record::Step(request) => {
+            Record::AckAndPublish(request) => {
                 self.finishing.insert((request.ack.subscription, request.ack.lease.offset));
             }
             Record::Group(request) => {

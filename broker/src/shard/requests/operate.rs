@@ -157,12 +157,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             (
                 Then::Group(follow_up),
-                Applied::Step { result: AckAndPublishResult::Done { runs, .. }, .. },
+                Applied::AckAndPublish { result: AckAndPublishResult::Done { runs, .. }, .. },
             ) => {
                 let stored = Vec::from_iter(follow_up.stored(&runs));
                 Ok(self.appended(follow_up.topic, stored))
             }
-            (_, Applied::Step { result, .. }) => Ok(Done::Step(result)),
+            (_, Applied::AckAndPublish { result, .. }) => Ok(Done::Step(result)),
             _ => Ok(Done::Nothing),
         };
         out.replies.push((stream, done(result)));

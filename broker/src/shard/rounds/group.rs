@@ -106,14 +106,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Adds a record that a client is waiting for. The group is committed in this round.
     pub(in crate::shard) fn push(&mut self, record: &Record<'_>, origin: Origin) {
         self.awaited = true;
-        let is_overlooked = planted::is(Bug::LeaseBehindEdit) && matches!(record, Record::Steer(_));
+        let is_overlooked = planted::is(Bug::LeaseBehindEdit) && matches!(record, Record::Edit(_));
         self.invalidates_leases |= !is_overlooked
             && !matches!(
                 record,
                 Record::Admitted(_)
                     | Record::Append(_)
                     | Record::Keyed(_)
-                    | Record::Step(_)
+                    | Record::AckAndPublish(_)
                     | Record::Group(_)
                     | Record::Settle { .. }
                     | Record::SettleGroups(_)
@@ -159,7 +159,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 let header = keyed.frame(&mut self.scratch);
                 self.group.push(stamp.0, kind, &[&header, keyed.publish.messages, &self.scratch]);
             }
-            Record::Step(acking) => {
+            Record::AckAndPublish(acking) => {
                 let header = acking.frame(&mut self.scratch);
                 self.group.push(stamp.0, kind, &[&header, acking.messages, &self.scratch]);
             }
@@ -196,11 +196,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         }
         let outputs = match record.without_rules() {
-            Record::Step(acking) => &acking.outputs[..],
+            Record::AckAndPublish(acking) => &acking.outputs[..],
             Record::Group(jobs) => &jobs.outputs[..],
             Record::TopicCreate { .. }
             | Record::SubscriptionCreate { .. }
-            | Record::Labelled(_)
+            | Record::SqsQueue(_)
             | Record::OpenProducer { .. } => &[],
             _ => return,
         };
@@ -217,7 +217,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut hint = std::mem::take(&mut self.scratch);
         hint.clear();
         let mut record = self.queue.recovery_hint(&touched);
-        if let Record::Mark(counters) | Record::IdentifiedMark(counters, _) = &mut record {
+        if let Record::Hint(counters) | Record::IdentifiedHint(counters, _) = &mut record {
             self.pipeline.advance_hint(counters);
         }
         let kind = record.kind();

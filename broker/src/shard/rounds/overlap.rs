@@ -246,7 +246,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Compares an entry's recovery hint, which was predicted, with the state in which the entry is about to be applied.
     fn check_hint(&mut self, pending: &[Pending], appended: &Appended) -> Result<(), Fatal> {
-        let is_hint = |last: &&Pending| [kind::Mark, kind::IdentifiedMark].contains(&last.kind);
+        let is_hint = |last: &&Pending| [kind::Hint, kind::IdentifiedHint].contains(&last.kind);
         let Some(last) = pending.last().filter(is_hint) else {
             return Ok(());
         };
@@ -255,7 +255,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return Ok(());
         };
         let record = Record::decode(last.kind, &body)?;
-        if let Record::Mark(hint) | Record::IdentifiedMark(hint, _) = &record
+        if let Record::Hint(hint) | Record::IdentifiedHint(hint, _) = &record
             && !self.queue.matches_hint(hint)
         {
             tracing::error!(

@@ -77,7 +77,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let work = self.put(record, Origin::Own);
         let is_step = match record {
             Record::RedriveStep { .. } | Record::Bulk(_) => true,
-            Record::Labelled(record) => matches!(**record, SqsQueueRecord::MoveStep { .. }),
+            Record::SqsQueue(record) => matches!(**record, SqsQueueRecord::MoveStep { .. }),
             _ => work >= STEP_WORK_MIN,
         };
         self.commit_within(if is_step { 0 } else { LEASE_COMMIT_US });

@@ -102,7 +102,7 @@ impl Rig {
     }
 
     fn result_of(&self, id: MessageId) -> Option<String> {
-        let queue = self.shard.engine();
+        let queue = self.shard.queue();
         let (topic, offset) = queue.place_of(id)?;
         let now = queue.last_timestamp();
         let sub = queue.subscription_id(topic, "billing")?;
@@ -112,7 +112,7 @@ impl Rig {
     }
 
     fn id_of(&self, topic: &str, offset: u64) -> MessageId {
-        let queue = self.shard.engine();
+        let queue = self.shard.queue();
         queue.message_id((queue.topic_id(topic).unwrap(), Offset(offset)))
     }
 
@@ -158,7 +158,7 @@ impl Rig {
     }
 
     fn expect_body(&self, topic: &str, offset: u64, bytes: usize) {
-        let topic = self.shard.engine().topic_id(topic).unwrap();
+        let topic = self.shard.queue().topic_id(topic).unwrap();
         let reader = self.shard.log().reader();
         let runs = read_log(&reader, topic, Offset(offset), 1, usize::MAX).unwrap();
         assert!(runs[0].messages.ends_with(&vec![b'x'; bytes]));
@@ -188,7 +188,7 @@ fn under_a_manual_clock_finished_messages_are_reclaimed_only_when_it_is_moved() 
     rig.run_job(&mut worker, JOB_BYTES, keep);
     let finished = Offset(rig.run_job(&mut worker, 500_000, ACK));
     let is_reclaimed = |rig: &Rig| {
-        let queue = rig.shard.engine();
+        let queue = rig.shard.queue();
         let topic = queue.topic_id("orders").unwrap();
         queue.is_reclaimed(topic, finished, Offset(finished.0 + 1))
     };
@@ -217,7 +217,7 @@ impl Peaks {
         use millpond_wal::storage::StorageFile as _;
         let names = rig.storage.list().unwrap();
         let size = |name: &String| rig.storage.open_read(name).unwrap().len().unwrap();
-        let state = rig.shard.engine().chunks();
+        let state = rig.shard.queue().chunks();
         let segments = rig.shard.log().segments();
         let state = state.iter().map(|(_, chunk)| chunk.len());
         let spans = segments.iter().map(|it| size_of_val(&*it.topics));

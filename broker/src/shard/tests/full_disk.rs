@@ -41,10 +41,10 @@ fn a_new_consumer_gets_nothing_while_the_reserve_is_used_up() {
     rig.shard.set_admission(true, true);
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     assert_eq!(rig.grant(session, stream), 0);
-    assert_eq!(rig.shard.engine().leases_held(), 0);
+    assert_eq!(rig.shard.queue().leases_held(), 0);
     rig.shard.set_admission(true, false);
     rig.round();
-    assert_eq!(rig.shard.engine().leases_held(), 1);
+    assert_eq!(rig.shard.queue().leases_held(), 1);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_full_disk_blocks_a_commit_until_there_is_space() {
     rig.storage.restart();
     let shard = open(&rig.storage, &rig.clock);
     let last = format!("topic-{}", number + 1);
-    assert!(shard.engine().topic_id(&last).is_some());
+    assert!(shard.queue().topic_id(&last).is_some());
 }
 
 /// Blocks a full group, which includes `with`, on a full disk for 40 s. Returns the outputs once space is back.
@@ -174,7 +174,7 @@ fn no_session_expires_while_a_full_disk_blocks_the_inbox() {
     rig.round();
     block_full_group(&mut rig, stream, session, None);
     rig.round();
-    assert_eq!(rig.shard.engine().leases_held(), 1);
+    assert_eq!(rig.shard.queue().leases_held(), 1);
 }
 
 /// The consumer's acks get no response, so it starts no new message.
@@ -202,7 +202,7 @@ fn prefetched_messages_are_not_recalled_because_of_a_full_disk() {
     rig.clock.advance_us(DISK_FULL_RETRY_US);
     rig.shard.commit_group_if_due(&mut out).unwrap();
     rig.round();
-    assert_eq!(rig.shard.engine().leases_held(), 2);
+    assert_eq!(rig.shard.queue().leases_held(), 2);
 }
 
 #[test]
@@ -231,5 +231,5 @@ fn a_session_opened_by_a_blocked_group_gets_no_extra_lease_time() {
         rig.clock.advance_us(STALL_US - 1);
         rig.round();
     }
-    assert_eq!(rig.shard.engine().leases_held(), 0);
+    assert_eq!(rig.shard.queue().leases_held(), 0);
 }

@@ -233,7 +233,7 @@ fn an_unreadable_snapshot_does_not_invalidate_the_previous_one() {
 
         rig.storage.restart_process();
         rig.shard = open(&rig.storage, &rig.clock);
-        assert!(rig.shard.engine().topic_id("topic-9").is_some());
+        assert!(rig.shard.queue().topic_id("topic-9").is_some());
         let lost = &rig.shard.log().report().snapshots_lost;
         assert_eq!(lost.is_empty(), written > 0, "{lost:?}");
     }

@@ -209,7 +209,7 @@ impl Rig {
     }
 
     fn billing(&self) -> SubscriptionView {
-        billing(self.shard.engine())
+        billing(self.shard.queue())
     }
 
     /// Grants credit for ten messages and returns the number of delivery runs.
@@ -292,7 +292,7 @@ fn nth_publish(rig: &Rig, nth: u64, behind: Behind) -> Input<()> {
     Input::Publish {
         stream: StreamId(100),
         handle: ProducerHandle(1),
-        topic: rig.shard.engine().topic_id("orders").unwrap(),
+        topic: rig.shard.queue().topic_id("orders").unwrap(),
         producer: ProducerKey(1),
         epoch: Epoch(1),
         previous: Sequence(nth - 1),
@@ -420,11 +420,11 @@ fn options(spare_segments: usize) -> ShardOptions {
 fn replayed_records_do_not_count_in_metrics() {
     let mut rig = Rig::new();
     rig.publish();
-    assert_eq!(rig.shard.engine().counters().published, 1);
+    assert_eq!(rig.shard.queue().counters().published, 1);
     rig.shard = open(&rig.storage, &rig.clock);
-    assert_eq!(rig.shard.engine().counters().published, 0);
+    assert_eq!(rig.shard.queue().counters().published, 0);
     rig.publish();
-    assert_eq!(rig.shard.engine().counters().published, 1);
+    assert_eq!(rig.shard.queue().counters().published, 1);
 }
 
 /// This happens if the body was reclaimed after an ack, and the ack's record was later lost to corruption.
@@ -435,12 +435,12 @@ fn a_message_whose_body_is_gone_is_dead_and_not_leased_for_ever() {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     assert_eq!(rig.grant(session, stream), 1);
     rig.round();
-    assert_eq!(rig.shard.engine().leases_held(), 1);
+    assert_eq!(rig.shard.queue().leases_held(), 1);
     let unread = millpond_queue::LeaseRange { offset: Offset(0), count: 1, delivery: Delivery(1) };
     rig.ask(Input::Dropped { stream, session, ranges: vec![unread] });
-    assert_eq!(rig.shard.engine().leases_held(), 0);
-    let dead = rig.shard.engine().topic_id("orders.billing.dead").unwrap();
-    assert!(rig.shard.engine().dead_letter_at(dead, Offset(0)).is_some());
+    assert_eq!(rig.shard.queue().leases_held(), 0);
+    let dead = rig.shard.queue().topic_id("orders.billing.dead").unwrap();
+    assert!(rig.shard.queue().dead_letter_at(dead, Offset(0)).is_some());
 }
 
 fn ack(stream: StreamId, session: SessionId, offset: u64, awaited: bool) -> Input<()> {
@@ -483,12 +483,12 @@ fn a_redriven_message_after_a_corrupt_one_is_intact() {
     rig.ask(reject(stream, session, 1));
     rig.command(redrive(RedriveTarget::Topic));
     rig.rest(SECOND_US / 10);
-    let queue = rig.shard.engine();
+    let queue = rig.shard.queue();
     let topic = queue.topic_id("orders").unwrap();
     let dead = queue.topic_id("orders.billing.dead").unwrap();
     assert_eq!(queue.body_of(topic, Offset(2)), (topic, Offset(1)));
     rig.ask(Input::Damaged { topic, first: Offset(0), next: Offset(3) });
-    let queue = rig.shard.engine();
+    let queue = rig.shard.queue();
     let lost = queue.dead_letter_at(dead, Offset(1)).unwrap();
     assert_eq!(lost.source_offset, Offset(0));
     assert!(queue.dead_letter_at(dead, Offset(2)).is_none());
@@ -503,7 +503,7 @@ fn a_peek_of_dead_letters_scans_only_one_page() {
     rig.ask(reject(stream, session, 0));
     let topic = "orders.billing.dead".to_owned();
     rig.publish_to(&topic, 2_000);
-    let page = admin::messages::peek(rig.shard.engine(), &topic, Offset(0), 10).unwrap();
+    let page = admin::messages::peek(rig.shard.queue(), &topic, Offset(0), 10).unwrap();
     assert_eq!(page.elsewhere.len(), 1, "the dead letter");
     assert_eq!((page.end, page.next), (Offset(1_010), Offset(2_001)));
 }

@@ -10,7 +10,7 @@ fn code<T>(reply: &mpsc::Receiver<Result<T, WireError>>) -> Option<ErrorCode> {
 #[test]
 fn the_topics_of_one_group_count_together() {
     let mut rig = Rig::new();
-    let one_topic = rig.shard.engine().fixed_bytes();
+    let one_topic = rig.shard.queue().fixed_bytes();
     rig.shard.limit_queue_memory(3 * one_topic);
     assert!(!rig.shard.findings().iter().any(|it| Kind::TooManyQueues.is(it)));
     let mut out = Outbox::default();

@@ -4,14 +4,14 @@ use super::*;
 
 /// Opens a session that holds `count` leases, and breaks its connection.
 fn holding(rig: &mut Rig, count: u64) -> SessionId {
-    let before = rig.shard.engine().leases_held();
+    let before = rig.shard.queue().leases_held();
     rig.publish_to("orders", count as u32);
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     rig.ask(cumulative_credit(session, stream, count, 0));
-    while rig.shard.engine().leases_held() < before + count {
-        let held = rig.shard.engine().leases_held();
+    while rig.shard.queue().leases_held() < before + count {
+        let held = rig.shard.queue().leases_held();
         rig.round();
-        let messages = rig.shard.engine().leases_held() - held;
+        let messages = rig.shard.queue().leases_held() - held;
         assert!(messages > 0);
         rig.ask(Input::Sent { stream, session, messages, bytes: messages });
     }

@@ -45,7 +45,7 @@ fn a_message_is_not_redelivered_after_a_late_ack() {
     rig.round();
     rig.ask(cumulative_credit(session, stream, 1, 1));
     rig.rest(SECOND_US / 5);
-    assert_eq!(rig.shard.engine().leases_held(), 0, "the handler timed out");
+    assert_eq!(rig.shard.queue().leases_held(), 0, "the handler timed out");
     let mut out = Outbox::default();
     rig.shard.handle_input(ack(stream, session, 0, false), &mut out);
     rig.shard.commit_group_if_due(&mut out).unwrap();
@@ -154,14 +154,14 @@ fn a_detached_session_can_be_closed() {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     assert_eq!(rig.grant(session, stream), 1);
     rig.ask(Input::Detach { session, stream });
-    assert_eq!(rig.shard.engine().leases_held(), 1);
+    assert_eq!(rig.shard.queue().leases_held(), 1);
     let settlements = StreamId(50);
     let replies = rig.ask(Input::CloseSession { stream: settlements, session });
     assert!(matches!(
         replies[..],
         [(to, Output::SessionClosed)] if to == settlements
     ));
-    assert_eq!(rig.shard.engine().leases_held(), 0);
+    assert_eq!(rig.shard.queue().leases_held(), 0);
 }
 
 #[test]
@@ -194,7 +194,7 @@ async fn the_grace_counts_from_when_the_shards_thread_runs() {
     tokio::time::sleep(some_rounds).await;
     rig.clock.advance_us(SECOND_US);
     tokio::time::sleep(some_rounds).await;
-    let consumers = thread.handle.inspect(|shard| billing(shard.engine()).consumers);
+    let consumers = thread.handle.inspect(|shard| billing(shard.queue()).consumers);
     assert_eq!(consumers.await.unwrap(), 1);
     thread.stop().await.unwrap();
 }

@@ -44,7 +44,7 @@ fn corrupt_newest_snapshot(rig: &Rig) {
 }
 
 fn has_dead_letter(rig: &Rig) -> bool {
-    let queue = rig.shard.engine();
+    let queue = rig.shard.queue();
     let dead = queue.dead_topic("orders", "billing").unwrap();
     queue.dead_letter_at(dead, Offset(0)).is_some()
 }
@@ -53,9 +53,9 @@ fn has_dead_letter(rig: &Rig) -> bool {
 fn a_corrupt_page_is_read_from_the_older_generation() {
     let mut rig = rig_with_dead_letter(2);
     corrupt_newest_snapshot(&rig);
-    let reads = rig.shard.engine().table_usage().page_reads;
+    let reads = rig.shard.queue().table_usage().page_reads;
     assert!(has_dead_letter(&rig));
-    assert!(rig.shard.engine().table_usage().page_reads > reads);
+    assert!(rig.shard.queue().table_usage().page_reads > reads);
     rig.round();
 }
 

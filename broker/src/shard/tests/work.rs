@@ -27,10 +27,10 @@ fn run_busy(rig: &mut Rig) -> Vec<u64> {
     let mut rounds = Vec::new();
     let mut out = Outbox::default();
     while rig.shard.wait_us() == 0 {
-        let before = rig.shard.engine().work();
+        let before = rig.shard.queue().work();
         rig.shard.commit_group_if_due(&mut out).unwrap();
         rig.shard.dispatch_due(&mut out);
-        rounds.push(rig.shard.engine().work() - before);
+        rounds.push(rig.shard.queue().work() - before);
     }
     rounds
 }
@@ -43,9 +43,9 @@ fn a_group_is_full_of_few_costly_publishes() {
     while !rig.shard.is_group_full() {
         rig.shard.handle_input(delayed(100), &mut out);
     }
-    let before = rig.shard.engine().work();
+    let before = rig.shard.queue().work();
     rig.shard.commit_group(&mut out).unwrap();
-    let work = rig.shard.engine().work() - before;
+    let work = rig.shard.queue().work() - before;
     assert!((GROUP_WORK_MAX / 2..2 * GROUP_WORK_MAX).contains(&work));
     assert!(!rig.shard.is_group_full());
 }
@@ -79,11 +79,11 @@ fn a_count_over_many_rows_takes_many_short_rounds_and_holds_up_no_other_command(
     (0..8).for_each(|_| drop(rig.ask(delayed(4_000))));
     let patch = TopicPatch { ttl_ms: Some(Some(60_000)), ..TopicPatch::default() };
     let name = "orders".to_owned();
-    let before = rig.shard.engine().work();
+    let before = rig.shard.queue().work();
     let change = TopicChange::of_update(&patch, Default::default());
     let updated = rig.command(command::UpdateTopic { name, change });
     assert!(updated.try_recv().is_err());
-    assert!(rig.shard.engine().work() - before < 2 * GROUP_WORK_MAX);
+    assert!(rig.shard.queue().work() - before < 2 * GROUP_WORK_MAX);
     rig.command(create(1)).try_recv().unwrap().unwrap();
     let rounds = run_busy(&mut rig);
     assert!(rounds.len() >= 7 && rounds.iter().all(|work| *work < 2 * GROUP_WORK_MAX));

@@ -72,7 +72,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return TimeStep::Sorting;
         }
         if let Some((topic, ranges)) = self.maintenance.postponed_marks.pop() {
-            self.push_unawaited(&Record::LetGo { topic, ranges });
+            self.push_unawaited(&Record::Reclaim { topic, ranges });
             return TimeStep::Working;
         }
         if handlers == Handlers::Await

@@ -148,7 +148,7 @@ fn describe(record: &Record<'_>) -> (String, String) {
             messages.len()
         ),
         None => match record {
-            Record::Step(record) => {
+            Record::AckAndPublish(record) => {
                 format!("Step {{ ack: {:?}, outputs: {:?} }}", record.ack, record.outputs)
             }
             Record::Group(record) => format!(

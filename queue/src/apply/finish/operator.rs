@@ -24,7 +24,7 @@ impl Queue {
             Collection::Subscription(id) => self.subscriptions.get(id).map(|sub| sub.topic),
         };
         let topic = match record {
-            Record::Steer(edit) => match &**edit {
+            Record::Edit(edit) => match &**edit {
                 EditRecord::Edit { collection, .. } => of_collection(collection)?,
                 EditRecord::StartBulkAction(plan) => of_collection(&plan.collection)?,
                 _ => return None,

@@ -17,7 +17,7 @@ use crate::state::topic::Topic;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Applies a `LetGo` record: reclaims these messages and handled dead letters, except any that have become needed
+    /// Applies a `Reclaim` record: reclaims these messages and handled dead letters, except any that have become needed
     /// since it was proposed. It stops at a number of messages with rows, and dispatch proposes the rest.
     pub(crate) fn reclaim(&mut self, id: TopicId, ranges: &[OffsetRun]) -> Applied {
         let mut rows_left =

@@ -89,7 +89,7 @@ impl Queue {
         }
         self.remember_outputs(at, request.ack, runs.clone());
         let result = AckAndPublishResult::Done { runs, is_resent: false };
-        Applied::Step { result, appended }
+        Applied::AckAndPublish { result, appended }
     }
 
     /// Checks a request with `count` outputs, applies its ack, and returns `None`. If the request
@@ -107,7 +107,7 @@ impl Queue {
             && let Some(result) = ack.and_then(|it| self.known_ack_result(it, count, at.timestamp))
         {
             let appended = Vec::new();
-            return Some(Applied::Step { result, appended });
+            return Some(Applied::AckAndPublish { result, appended });
         }
         for publish in publishes {
             if !self.topics.contains_key(&publish.topic) {

@@ -70,7 +70,7 @@ impl Queue {
             self.remember_outputs(at, ack, runs.clone());
         }
         let result = AckAndPublishResult::Done { runs, is_resent: false };
-        Applied::Step { result, appended }
+        Applied::AckAndPublish { result, appended }
     }
 
     /// Appends the messages that are not duplicates. Returns a run for each message, and the runs

@@ -121,7 +121,7 @@ impl BulkOperation {
             Record::TopicPurge { topic } => Self::Purge(*topic),
             Record::TopicDelete { topic } => Self::DeleteTopic(*topic),
             Record::SubscriptionDelete { subscription } => Self::DeleteSubscription(*subscription),
-            Record::Labelled(record) => match **record {
+            Record::SqsQueue(record) => match **record {
                 SqsQueueRecord::Delete { subscription } => Self::DeleteSqsQueue(subscription),
                 _ => return None,
             },
@@ -149,7 +149,7 @@ impl BulkOperation {
             Self::DeleteTopic(topic) => Record::TopicDelete { topic },
             Self::DeleteSubscription(subscription) => Record::SubscriptionDelete { subscription },
             Self::DeleteSqsQueue(subscription) => {
-                Record::Labelled(Box::new(SqsQueueRecord::Delete { subscription }))
+                Record::SqsQueue(Box::new(SqsQueueRecord::Delete { subscription }))
             }
         }
     }

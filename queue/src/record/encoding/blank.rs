@@ -16,7 +16,12 @@ const LENGTH_BYTES: usize = 4;
 pub fn blank_messages(kind: u8, body: &mut [u8], mut is_needed: impl FnMut(u32) -> bool) -> bool {
     let has_messages = matches!(
         kind,
-        kind::Publish | kind::Admitted | kind::Append | kind::Keyed | kind::Step | kind::Group
+        kind::Publish
+            | kind::Admitted
+            | kind::Append
+            | kind::Keyed
+            | kind::AckAndPublish
+            | kind::Group
     );
     let Some((publish, _)) = split_trailer(body).filter(|_| has_messages) else {
         return false;

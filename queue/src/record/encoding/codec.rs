@@ -51,20 +51,20 @@ kinds! {
     SubscriptionCreate = 10, SubscriptionUpdate = 11, SubscriptionPause = 12,
     SubscriptionResume = 13, SubscriptionSeek = 14, SubscriptionDelete = 15, SubscriptionRewind = 16,
     OpenProducer = 20, CloseProducer = 21, Publish = 22, Admitted = 23, Append = 24,
-    Keyed = 85, Claims = 86, Step = 87,
+    Keyed = 85, Claims = 86, AckAndPublish = 87,
     SessionOpen = 30, SessionEnd = 31, Lease = 32, Settle = 33, Commit = 34, Expire = 35,
     Take = 36, SettleTaken = 37, TimedOut = 38, SettleGroups = 39, Named = 29, WorkerTake = 28,
     Trim = 40, Redrive = 41, RedriveStep = 42, RedriveCancel = 43, DeadPurge = 44,
     TokenAdd = 50, TokenRevoke = 51, TokenAddLimited = 52,
-    Skip = 60, Damaged = 61, LetGo = 62, Mark = 63,
-    WithRules = 70, Level = 71, Labelled = 72, RuleLevel = 73,
-    Restored = 95, Identity = 96, IdentifiedMark = 97,
+    Skip = 60, Damaged = 61, Reclaim = 62, Hint = 63,
+    WithRules = 70, Level = 71, SqsQueue = 72, RuleLevel = 73,
+    Restored = 95, Identity = 96, IdentifiedHint = 97,
     Group = 98, Groups = 99,
     Operator = 54,
     Reports = 27,
     Save = 103,
     Lanes = 81, Tasks = 82,
-    Steer = 80,
+    Edit = 80,
     Schedule = 90,
     Declared = 91,
     Bulk = 45,
@@ -101,7 +101,7 @@ impl<'a> Record<'a> {
             Self::Operator { .. } => kind::Operator,
             Self::Append(_) => kind::Append,
             Self::Keyed(_) => kind::Keyed,
-            Self::Step(_) => kind::Step,
+            Self::AckAndPublish(_) => kind::AckAndPublish,
             Self::Group(_) => kind::Group,
             Self::Groups(_) => kind::Groups,
             Self::Claims(_) => kind::Claims,
@@ -112,10 +112,10 @@ impl<'a> Record<'a> {
             Self::Save(_) => kind::Save,
             Self::Named(_) => kind::Named,
             Self::TimedOut(_) => kind::TimedOut,
-            Self::Labelled(_) => kind::Labelled,
+            Self::SqsQueue(_) => kind::SqsQueue,
             Self::Lanes(_) => kind::Lanes,
             Self::Tasks(_) => kind::Tasks,
-            Self::Steer(_) => kind::Steer,
+            Self::Edit(_) => kind::Edit,
             Self::Schedule(_) => kind::Schedule,
             Self::Declared(_) => kind::Declared,
             Self::Bulk(_) => kind::Bulk,
@@ -137,11 +137,11 @@ impl<'a> Record<'a> {
             Self::TokenRevoke { .. } => kind::TokenRevoke,
             Self::Skip { .. } => kind::Skip,
             Self::Damaged { .. } => kind::Damaged,
-            Self::LetGo { .. } => kind::LetGo,
+            Self::Reclaim { .. } => kind::Reclaim,
             Self::ForgetFinished { .. } => kind::ForgetFinished,
             Self::EraseFinished { .. } => kind::EraseFinished,
-            Self::Mark(_) => kind::Mark,
-            Self::IdentifiedMark(..) => kind::IdentifiedMark,
+            Self::Hint(_) => kind::Hint,
+            Self::IdentifiedHint(..) => kind::IdentifiedHint,
         }
     }
 
@@ -189,7 +189,7 @@ impl<'a> Record<'a> {
             Self::Identity(record) => put(record, out),
             Self::Operator { name } => put(name, out),
             Self::Keyed(keyed) => keyed.encode(out),
-            Self::Step(record) => record.encode(out),
+            Self::AckAndPublish(record) => record.encode(out),
             Self::Group(record) => record.encode(out),
             Self::Groups(record) => put(record, out),
             Self::Claims(record) => put(record, out),
@@ -199,10 +199,10 @@ impl<'a> Record<'a> {
             Self::Save(record) => put(record, out),
             Self::Named(named) => named.encode(out),
             Self::TimedOut(record) => put(record, out),
-            Self::Labelled(record) => put(record, out),
+            Self::SqsQueue(record) => put(record, out),
             Self::Lanes(record) => put(record, out),
             Self::Tasks(record) => put(record, out),
-            Self::Steer(record) => put(record, out),
+            Self::Edit(record) => put(record, out),
             Self::Schedule(record) => put(record, out),
             Self::Declared(record) => put(record, out),
             Self::Bulk(record) => put(record, out),
@@ -224,9 +224,9 @@ impl<'a> Record<'a> {
             }
             Self::TokenRevoke { name } => put(name, out),
             Self::Skip { from, to, messages_max } => put(&(from, to, messages_max), out),
-            Self::Mark(mark) => put(mark, out),
-            Self::IdentifiedMark(mark, identity) => put(&(mark, identity), out),
-            Self::Damaged { topic, ranges } | Self::LetGo { topic, ranges } => {
+            Self::Hint(mark) => put(mark, out),
+            Self::IdentifiedHint(mark, identity) => put(&(mark, identity), out),
+            Self::Damaged { topic, ranges } | Self::Reclaim { topic, ranges } => {
                 put(&(topic, ranges), out)
             }
         }
@@ -314,7 +314,7 @@ impl<'a> Record<'a> {
             kind::Restored => get(kind, bytes).map(|()| Self::Restored)?,
             kind::Operator => get(kind, bytes).map(|name| Self::Operator { name })?,
             kind::Keyed => return KeyedPublish::decode(bytes),
-            kind::Step => return AckAndPublishRecord::decode(bytes),
+            kind::AckAndPublish => return AckAndPublishRecord::decode(bytes),
             kind::Group => return GroupRecord::decode(bytes),
             kind::Groups => Self::Groups(get(kind, bytes)?),
             kind::Claims => Self::Claims(get(kind, bytes)?),
@@ -333,10 +333,10 @@ impl<'a> Record<'a> {
             kind::Save => Self::Save(get(kind, bytes)?),
             kind::Named => Self::Named(Box::new(NamedRecord::decode(bytes)?)),
             kind::TimedOut => Self::TimedOut(get(kind, bytes)?),
-            kind::Labelled => Self::Labelled(get(kind, bytes)?),
+            kind::SqsQueue => Self::SqsQueue(get(kind, bytes)?),
             kind::Lanes => Self::Lanes(get(kind, bytes)?),
             kind::Tasks => Self::Tasks(get(kind, bytes)?),
-            kind::Steer => Self::Steer(get(kind, bytes)?),
+            kind::Edit => Self::Edit(get(kind, bytes)?),
             kind::Schedule => Self::Schedule(get(kind, bytes)?),
             kind::Declared => Self::Declared(get(kind, bytes)?),
             kind::Bulk => Self::Bulk(get(kind, bytes)?),
@@ -376,19 +376,19 @@ impl<'a> Record<'a> {
                 let (from, to, messages_max) = get(kind, bytes)?;
                 Self::Skip { from, to, messages_max }
             }
-            kind::Mark => Self::Mark(get(kind, bytes)?),
-            kind::IdentifiedMark => {
+            kind::Hint => Self::Hint(get(kind, bytes)?),
+            kind::IdentifiedHint => {
                 let (mark, identity) = get(kind, bytes)?;
-                Self::IdentifiedMark(mark, identity)
+                Self::IdentifiedHint(mark, identity)
             }
             kind::Identity => Self::Identity(get(kind, bytes)?),
             kind::Damaged => {
                 let (topic, ranges) = get(kind, bytes)?;
                 Self::Damaged { topic, ranges }
             }
-            kind::LetGo => {
+            kind::Reclaim => {
                 let (topic, ranges) = get(kind, bytes)?;
-                Self::LetGo { topic, ranges }
+                Self::Reclaim { topic, ranges }
             }
             _ => return Err(RecordError::Kind(kind)),
         })

@@ -40,7 +40,7 @@ struct PublishFixed {
     producer: U64,
     previous: U64,
     count: U32,
-    /// The number of bytes after the messages. Only `Keyed` and `Step` records have any.
+    /// The number of bytes after the messages. Only `Keyed` and `AckAndPublish` records have any.
     trailer: U32,
 }
 

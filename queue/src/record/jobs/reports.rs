@@ -1,6 +1,6 @@
 //! The record of what handlers report with their settlements: results and stack traces.
 //!
-//! It stands directly before the `SettleTaken` or `Step` record that has those settlements, in the same log entry, so both
+//! It stands directly before the `SettleTaken` or `AckAndPublish` record that has those settlements, in the same log entry, so both
 //! become durable together. It is a record of its own because the log keeps a failure's record for as long as its retry.
 
 use millpond_protocol::SubscriptionId;

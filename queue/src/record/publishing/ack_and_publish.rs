@@ -75,7 +75,7 @@ impl<'a> AckAndPublishRecord<'a> {
     }
 
     pub(in crate::record) fn decode(bytes: &'a [u8]) -> Result<Record<'a>, RecordError> {
-        let kind = kind::Step;
+        let kind = kind::AckAndPublish;
         let (all, trailer) = split_trailer(bytes).ok_or(RecordError::Layout { kind })?;
         let (ack, outputs) = get(kind, trailer)?;
         let messages = all.messages;
@@ -84,7 +84,7 @@ impl<'a> AckAndPublishRecord<'a> {
         if bytes == messages.len() as u64
             && all == PublishRecord::without_producer(TopicId(0), request.count(), messages)
         {
-            Ok(Record::Step(Box::new(request)))
+            Ok(Record::AckAndPublish(Box::new(request)))
         } else {
             Err(RecordError::Layout { kind })
         }

@@ -3,7 +3,7 @@
 use millpond_protocol::{Epoch, Offset, ProducerKey, Sequence, TopicId};
 use serde::{Deserialize, Serialize};
 
-/// The content of [`Record::Mark`](crate::record::Record::Mark).
+/// The content of [`Record::Hint`](crate::record::Record::Hint).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryHint<'a> {
     pub next_topic: u32,

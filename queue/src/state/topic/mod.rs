@@ -118,7 +118,7 @@ pub struct Topic {
     pub is_trim_unfinished: bool,
     /// Volatile: a `RestoreExpirations` record has been proposed and not applied yet.
     pub is_rescan_proposed: bool,
-    /// Volatile: the messages that the last `LetGo` record had no work left for.
+    /// Volatile: the messages that the last `Reclaim` record had no work left for.
     pub left_to_reclaim: Vec<OffsetRun>,
     /// Volatile: the work of the last publish for each of its messages. See `admit/work.rs`.
     pub work_per_message: Option<u64>,

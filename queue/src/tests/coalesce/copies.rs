@@ -133,7 +133,7 @@ impl Case {
             destination: Some(destination),
             rate_per_s: None,
         };
-        self.rig.apply(&Record::Labelled(Box::new(start)));
+        self.rig.apply(&Record::SqsQueue(Box::new(start)));
         self.rig.run();
     }
 

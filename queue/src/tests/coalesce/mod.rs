@@ -324,7 +324,7 @@ fn reclaimed_messages_leave_the_set_of_replaced_ones() {
     assert_eq!(replaced(&rig), Some(9));
     for (end, left) in [(5, Some(5)), (11, None)] {
         let ranges = rig.queue.unneeded_between(topic, Offset(0), Offset(end), 9);
-        rig.apply(&Record::LetGo { topic, ranges });
+        rig.apply(&Record::Reclaim { topic, ranges });
         assert_eq!(replaced(&rig), left);
     }
 

@@ -117,7 +117,7 @@ fn bulk_actions_of_every_kind_finish_after_the_level_is_raised() {
         });
         let start =
             SqsQueueRecord::StartMove { subscription: moved, destination: Some(topic), rate_per_s };
-        rig.apply(&Record::Labelled(Box::new(start)));
+        rig.apply(&Record::SqsQueue(Box::new(start)));
         let cancel = plan(&Collection::Subscription(cancelled), Change::Cancel, Selection::all());
         rig.bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
             rate: BulkActionRate::PerSecond(10),

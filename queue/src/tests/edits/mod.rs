@@ -271,7 +271,7 @@ fn an_operators_dead_letter_keeps_the_history_and_counts_no_attempt() {
     let mut rig = Rig::new();
     let (_, all) = one_of_each(&mut rig);
     let record = rig.queue.edit_record(all.clone(), by_operator(), &[Offset(0)], rig.now);
-    let Ok(Record::Steer(record)) = record else { panic!() };
+    let Ok(Record::Edit(record)) = record else { panic!() };
     let EditRecord::Edit { items, .. } = *record else { panic!() };
     let history: Vec<_> =
         items[0].history.iter().map(|item| (&*item.consumer, item.code)).collect();

@@ -122,7 +122,7 @@ fn a_join_gets_the_same_offsets_after_the_entry_of_its_group_is_lost() {
             });
         } else {
             let touched = [home, work].map(|it| (it.topic, ProducerKey(0)));
-            if let (true, Record::Mark(hint)) = (number > lost, whole.recovery_hint(&touched)) {
+            if let (true, Record::Hint(hint)) = (number > lost, whole.recovery_hint(&touched)) {
                 queue.apply_recovery_hint(logged.timestamp, &hint);
             }
             replay(&mut queue, logged);

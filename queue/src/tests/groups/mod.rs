@@ -126,7 +126,7 @@ impl Flows {
                 let record =
                     queue.admit_group(ack, &topics, messages, roles, &Default::default(), now)?;
                 match self.rig.apply(&record) {
-                    Applied::Step { result, .. } => result,
+                    Applied::AckAndPublish { result, .. } => result,
                     other => panic!("{other:?}"),
                 }
             }

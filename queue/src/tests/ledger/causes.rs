@@ -47,7 +47,7 @@ fn a_subscription_that_starts_late_leaves_the_backlog() {
         let mut case = with_backlog(level, "aaa");
         case.watch_from_latest();
         let ranges = vec![crate::OffsetRun { offset: Offset(0), count: 3 }];
-        case.rig.apply(&Record::LetGo { topic: case.topic, ranges });
+        case.rig.apply(&Record::Reclaim { topic: case.topic, ranges });
         let shown =
             (case.unclaimed(), case.rig.queue.live_between(case.topic, Offset(0), Offset(3)));
         case.resubscribe(SubscriptionRules::new());

@@ -281,7 +281,7 @@ fn the_history_goes_when_its_messages_are_trimmed_or_reclaimed_behind_a_stuck_on
         let topic = case.topic;
         let offset = Offset(offset);
         let ranges = vec![OffsetRun { offset, count }];
-        case.rig.apply(&Record::LetGo { topic, ranges });
+        case.rig.apply(&Record::Reclaim { topic, ranges });
         assert_eq!(case.story(offset.0), "not_retained");
         assert_eq!(case.runs(), runs, "a run stays while a part of it does");
     }

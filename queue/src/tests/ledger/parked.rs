@@ -25,7 +25,7 @@ impl Case {
             subscription: "s".into(),
             change: link(Some("t")),
         };
-        self.rig.apply(&Record::Labelled(Box::new(create)));
+        self.rig.apply(&Record::SqsQueue(Box::new(create)));
         self.relink(None);
     }
 
@@ -38,7 +38,7 @@ impl Case {
 
     fn relink(&mut self, topic: Option<&str>) {
         let update = SqsQueueRecord::Update { subscription: self.sub, change: link(topic) };
-        self.rig.apply(&Record::Labelled(Box::new(update)));
+        self.rig.apply(&Record::SqsQueue(Box::new(update)));
         let linked = self.rig.view(self.sub).dead_letter;
         assert_eq!(linked, topic.unwrap_or_default());
     }

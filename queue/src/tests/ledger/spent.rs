@@ -43,7 +43,7 @@ impl Case {
         let began = self.rig.now;
         while !search.is_done {
             for (topic, ranges) in self.rig.queue.search_spent(&mut search, began) {
-                let record = Record::LetGo { topic, ranges: ranges.clone() };
+                let record = Record::Reclaim { topic, ranges: ranges.clone() };
                 self.rig.apply(&record);
                 assert!(!self.rig.queue.awaits_reclaim(topic, &ranges, began));
             }
@@ -90,7 +90,7 @@ fn the_error_that_has_opened_a_breaker_goes_once_that_has_closed() {
     let ranges = Vec::new();
     let has_error_after_pass = |case: &mut Case| {
         let ranges = ranges.clone();
-        case.rig.apply(&Record::LetGo { topic, ranges });
+        case.rig.apply(&Record::Reclaim { topic, ranges });
         case.rig.queue.subscriptions[&case.sub].flow.opened_by.is_some()
     };
     case.publish("a");

@@ -26,7 +26,7 @@ impl Rig {
         let record =
             self.queue.admit_ack_and_publish(ack, &topics, &bytes, &Default::default(), self.now);
         match self.apply(&record.map_err(|error| error.code)?) {
-            Applied::Step { result, .. } => Ok(result),
+            Applied::AckAndPublish { result, .. } => Ok(result),
             other => panic!("{other:?}"),
         }
     }
@@ -129,7 +129,9 @@ fn a_replay_after_the_loss_of_the_lease_still_applies_the_request() {
     let (sub, output) = leased(&mut rig, 1);
     let result = rig.ack_and_publish(sub, 0, &[output]).unwrap();
     let (queue, outcome) = rig.replay_without(rig.log.len() - 2);
-    assert!(matches!(outcome, Applied::Step { result: replayed, .. } if replayed == result));
+    assert!(
+        matches!(outcome, Applied::AckAndPublish { result: replayed, .. } if replayed == result)
+    );
     assert_eq!(queue.subscription_view(sub, rig.now).unwrap().backlog, 0);
 }
 
@@ -139,7 +141,8 @@ fn the_bytes_of_a_request_are_fixed_for_ever() {
         PublishingAck { subscription: SubscriptionId(3), holder: SessionId(4), lease: lease(5, 6) };
     let check = KeyCheck { next: Offset(8), repeats: Vec::new() };
     let outputs = vec![AckOutput { topic: TopicId(7), count: 1, bytes: 2, check }];
-    let record = Record::Step(Box::new(AckAndPublishRecord { ack, outputs, messages: b"xy" }));
+    let record =
+        Record::AckAndPublish(Box::new(AckAndPublishRecord { ack, outputs, messages: b"xy" }));
     let mut golden =
         [&[0; 24][..], &[1, 0, 0, 0, 10, 0, 0, 0], b"xy", &[3, 4, 5, 6, 1, 7, 1, 2, 8, 0]].concat();
     let mut bytes = Vec::new();

@@ -58,7 +58,7 @@ impl Rig {
                 });
             } else {
                 let topics = Vec::from_iter(whole.topics.keys().map(|id| (*id, ProducerKey(0))));
-                if let (true, Record::Mark(hint)) = (number > lost, whole.recovery_hint(&topics)) {
+                if let (true, Record::Hint(hint)) = (number > lost, whole.recovery_hint(&topics)) {
                     queue.apply_recovery_hint(logged.timestamp, &hint);
                 }
                 let record = Record::decode(logged.kind, &logged.bytes).unwrap();
@@ -201,7 +201,7 @@ fn an_sqs_queue_is_created_with_its_rules_or_not_at_all() {
         let subscription = "s".to_owned();
         let change = Default::default();
         let rules = Box::new(rules);
-        Record::Labelled(Box::new(SqsQueueRecord::CreateWithRules {
+        Record::SqsQueue(Box::new(SqsQueueRecord::CreateWithRules {
             topic,
             subscription,
             change,

@@ -189,7 +189,7 @@ fn a_recovery_hint_brings_back_an_identity_whose_record_is_lost() {
         rig.job(topic)
     });
     whole.start_as(2);
-    let Record::IdentifiedMark(_, identity) = whole.queue.recovery_hint(&[]) else {
+    let Record::IdentifiedHint(_, identity) = whole.queue.recovery_hint(&[]) else {
         panic!("the hint has no identity");
     };
     let after = whole.job(topic);

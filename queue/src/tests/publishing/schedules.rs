@@ -201,7 +201,7 @@ fn firings_after_lost_entries_keep_their_offsets_and_are_not_repeated() {
         appended: None,
         messages_max: 10,
     });
-    let Ok(Record::Mark(hint)) = Record::decode(crate::kind::Mark, &hint) else {
+    let Ok(Record::Hint(hint)) = Record::decode(crate::kind::Hint, &hint) else {
         panic!("not a hint");
     };
     salvaged.apply_recovery_hint(rig.now, &hint);

@@ -66,7 +66,7 @@ fn reclaimed_messages_are_passed_over() {
     let offset = Offset(1);
     let count = 998;
     let ranges = vec![OffsetRun { offset, count }];
-    rig.apply(&Record::LetGo { topic, ranges });
+    rig.apply(&Record::Reclaim { topic, ranges });
     assert_eq!(walk(&rig, topic, 4), (vec![999, 0], 1));
 }
 

@@ -95,7 +95,7 @@ fn seeks_purges_and_deletions_among_many_retries_take_bounded_steps() {
         (Record::TopicPurge { topic }, Some(0)),
         (Record::TopicDelete { topic }, None),
         (Record::SubscriptionDelete { subscription }, None),
-        (Record::Labelled(delete_queue), None),
+        (Record::SqsQueue(delete_queue), None),
     ] {
         let (mut rig, ..) = with_retries(Rig::large(), MANY);
         let begin = rig.queue.plan_bulk(&record).unwrap();
@@ -260,7 +260,7 @@ fn very_many_messages_with_settings_are_reclaimed_in_steps() {
         rig.lease(sub, 1, 0, MANY as u32 + 1);
         rig.acks(sub, 1, &[(1, 1, MANY as u32)]);
         let ranges = rig.queue.unneeded_between(topic, Offset(0), Offset(MANY + 1), 1);
-        rig.apply(&Record::LetGo { topic, ranges });
+        rig.apply(&Record::Reclaim { topic, ranges });
         assert_eq!(rig.queue.topics[&topic].reclaimed.len(), rows);
         rig.rounds();
         let state = &rig.queue.topics[&topic];

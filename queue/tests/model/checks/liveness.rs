@@ -60,7 +60,7 @@ impl Model {
             let has =
                 |run: &OffsetRun| run.offset.0 <= at && at - run.offset.0 < u64::from(run.count);
             let goes = self.pending.iter().any(|record| match record {
-                Record::LetGo { topic, ranges } => *topic == id && ranges.iter().any(has),
+                Record::Reclaim { topic, ranges } => *topic == id && ranges.iter().any(has),
                 _ => false,
             });
             let is_kept = self.topics[&id].history_ms() > 0;

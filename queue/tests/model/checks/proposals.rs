@@ -227,13 +227,13 @@ impl Model {
         // again. No message is dead-lettered twice by that.
         let again = matches!(
             record,
-            Record::LetGo { .. }
+            Record::Reclaim { .. }
                 | Record::ForgetFinished { .. }
                 | Record::Expire(
                     Expired::Ttl { .. } | Expired::TopicTtl { .. } | Expired::MaxAge { .. }
                 )
         );
-        let has_rival = matches!(record, Record::Steer(step)
+        let has_rival = matches!(record, Record::Edit(step)
             if step_of(step).is_some_and(|(bulk_action, ..)| self.stepped_by_hand.contains(&bulk_action)));
         assert!(again || has_rival || !self.pending.contains(record), "proposed twice: {record:?}");
         match record {
@@ -252,8 +252,8 @@ impl Model {
             Record::Trim { topic, first } => self.check_trim(*topic, first.0, now),
             // `check_memory` checks what it forgets.
             Record::ForgetFinished { .. } => {}
-            Record::LetGo { topic, ranges } => self.check_reclaim(*topic, ranges, now),
-            Record::Steer(step) => match step_of(step).expect("dispatch proposes only steps") {
+            Record::Reclaim { topic, ranges } => self.check_reclaim(*topic, ranges, now),
+            Record::Edit(step) => match step_of(step).expect("dispatch proposes only steps") {
                 (bulk_action, letters, next) if self.redrives.contains_key(&bulk_action) => {
                     self.check_redrive_step(bulk_action, &letters, next, now)
                 }

@@ -613,7 +613,7 @@ impl Sub {
 }
 
 fn runs_again(record: &Record<'_>) -> bool {
-    matches!(record, Record::Steer(edit) if matches!(**edit, EditRecord::Edit { change: Change::RunAgain, .. }))
+    matches!(record, Record::Edit(edit) if matches!(**edit, EditRecord::Edit { change: Change::RunAgain, .. }))
 }
 
 /// Returns whether the rules use keys and priorities, or `None` if they need no sorting.

@@ -133,10 +133,10 @@ impl Model {
             Record::Take(take) => self.take(take, applied),
             Record::SettleTaken(settle) => self.settle_taken(settle, applied),
             Record::TimedOut(timed_out) => self.time_out(timed_out, applied),
-            Record::Labelled(record) => self.apply_sqs_queue(record, applied),
-            Record::Steer(record) => self.apply_edits(record, applied),
+            Record::SqsQueue(record) => self.apply_sqs_queue(record, applied),
+            Record::Edit(record) => self.apply_edits(record, applied),
             Record::Trim { topic, first } => self.trim(*topic, first.0, applied),
-            Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges, applied),
+            Record::Reclaim { topic, ranges } => self.reclaim(*topic, ranges, applied),
             Record::TokenAdd { name, hash } | Record::TokenAddLimited { name, hash, .. } => {
                 let limits = match record {
                     Record::TokenAddLimited { limits, .. } => limits.clone(),
@@ -153,14 +153,14 @@ impl Model {
                     self.tokens.remove(*name);
                 }
             }
-            Record::Skip { .. } | Record::Mark(_) | Record::ForgetFinished { .. } => {}
+            Record::Skip { .. } | Record::Hint(_) | Record::ForgetFinished { .. } => {}
             Record::Digest(_) | Record::Declared(_) => {}
             Record::WithRules(with) => self.apply_with_rules(with, applied),
             // The model has only the newest rules, and every world begins by raising the level.
             Record::Level(_) => {}
             Record::Restored
             | Record::Identity(_)
-            | Record::IdentifiedMark(..)
+            | Record::IdentifiedHint(..)
             | Record::Reports(_)
             | Record::Save(_)
             | Record::EraseFinished { .. }

@@ -145,9 +145,7 @@ impl Model {
 
     pub fn has_pending_step(&self, key: u64) -> bool {
         self.pending.iter().any(|record| match record {
-            Record::Steer(step) => {
-                step_of(step).is_some_and(|(bulk_action, ..)| bulk_action == key)
-            }
+            Record::Edit(step) => step_of(step).is_some_and(|(bulk_action, ..)| bulk_action == key),
             _ => false,
         })
     }

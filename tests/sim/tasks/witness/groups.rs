@@ -108,7 +108,7 @@ impl Witness {
         let at = target();
         let own = self.queue.dead_topic(&at.topic, &at.subscription);
         let letters = match (record, asked) {
-            (Record::Steer(edit), None) => match **edit {
+            (Record::Edit(edit), None) => match **edit {
                 EditRecord::Resent { letter, .. } if Some(letter.0) == own => vec![letter.1.0],
                 _ => return Vec::new(),
             },
@@ -166,8 +166,10 @@ impl Witness {
         outcome: &Applied,
         events: &mut Vec<Event>,
     ) {
-        let Applied::Step { result: AckAndPublishResult::Done { runs, is_resent: false }, .. } =
-            outcome
+        let Applied::AckAndPublish {
+            result: AckAndPublishResult::Done { runs, is_resent: false },
+            ..
+        } = outcome
         else {
             return;
         };

@@ -251,7 +251,7 @@ impl Witness {
         if let Record::Group(group) = record {
             self.add_members(group, outcome, events);
         }
-        if let Record::Steer(_) = record
+        if let Record::Edit(_) = record
             && let Some(topic) = self.ids().and_then(|(id, _)| self.queue.topic_view(id))
         {
             for copy in self.jobs.len() as u64..topic.next.0 {
@@ -370,7 +370,7 @@ impl Witness {
                         Some(MessageOutcome::Cancelled) => matches!(edit, Some(Change::Cancel | Change::CancelRunning)),
                         Some(MessageOutcome::Skipped) => self.seeks.contains(&true),
                         // A resend withdraws its copy if the dead letter has just been redriven.
-                        None => matches!(record, Record::Steer(step) if matches!(**step, EditRecord::Resent { .. })),
+                        None => matches!(record, Record::Edit(step) if matches!(**step, EditRecord::Resent { .. })),
                         _ => false,
                     };
                     Event::Removed { job, outcome, is_asked }
@@ -381,7 +381,7 @@ impl Witness {
 
     /// Returns the edit that a record, which is about to be applied, asks for in the queue of tasks.
     fn asked_by(&self, record: &Record<'_>) -> Option<Asked> {
-        let Record::Steer(edit) = record else {
+        let Record::Edit(edit) = record else {
             return None;
         };
         let (collection, change, items) = match &**edit {

@@ -69,7 +69,7 @@ impl World {
     /// Returns the member's whole replicated state.
     pub(super) fn read_state(&mut self, shard: &SimShard) -> Result<Vec<(u64, Bytes)>, Abort> {
         observe::tables(shard, Queue::chunks).ok_or_else(|| {
-            let fault = shard.engine().table_fault().unwrap_or_default();
+            let fault = shard.queue().table_fault().unwrap_or_default();
             self.unavailable(&format!("cannot read its tables: {fault}"))
         })
     }
@@ -104,7 +104,7 @@ impl World {
         shard: &SimShard,
         payload: &Payload,
     ) -> Result<(), Abort> {
-        let last = shard.engine().last_timestamp().0;
+        let last = shard.queue().last_timestamp().0;
         match payload.records().find(|record| record.stamp <= last) {
             Some(record) => Err(self.violation(Event::TimestampFell { last, at: record.stamp })),
             None => Ok(()),
@@ -158,7 +158,7 @@ impl World {
         };
         let publish =
             PublishRecord { topic, producer, epoch: producer_epoch, previous, count, messages };
-        let Err(error) = shard.engine().check_publish(&publish) else {
+        let Err(error) = shard.queue().check_publish(&publish) else {
             epoch.has_admitted = true;
             return Ok(());
         };
@@ -319,7 +319,7 @@ fn a_power_loss_during_the_comparison_of_states_is_no_divergence() {
                 millpond_wal::storage::Storage::sync_dir(&world.machine.disk)
                     .expect_err("the power is lost");
                 let result = world.check_state(shard);
-                was_interrupted |= shard.engine().table_fault().is_some();
+                was_interrupted |= shard.queue().table_fault().is_some();
                 result
             });
         }

@@ -69,7 +69,7 @@ pub(crate) async fn whoami(request: ApiRequest) -> Handled {
     let context = &request.context;
     let limits = caller.limits().cloned().unwrap_or_default();
     let api_level = if context.cluster.members().is_some() {
-        let level = context.shard.inspect(|shard| shard.engine().level()).await;
+        let level = context.shard.inspect(|shard| shard.queue().level()).await;
         level.map_or(API_LEVEL_MIN, |level| level.clamp(API_LEVEL_MIN, API_LEVEL))
     } else {
         API_LEVEL

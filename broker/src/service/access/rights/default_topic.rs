@@ -32,7 +32,7 @@ pub async fn authorize_default_link(
     let subscription = subscription.to_owned();
     let found = context.shard.inspect(move |shard| {
         let now = shard.now();
-        links_foreign_topic(shard.engine(), &topic, &subscription, link, now)
+        links_foreign_topic(shard.queue(), &topic, &subscription, link, now)
     });
     if found.await.map_err(|_| stopped())? {
         Err(caller.forbidden(&format!(

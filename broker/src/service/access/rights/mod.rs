@@ -144,7 +144,7 @@ pub(in crate::service) async fn check_parts(
     let edit = named.edit.clone();
     let checked = context.shard.inspect(move |shard| {
         let now = shard.now();
-        let queue = shard.engine();
+        let queue = shard.queue();
         // The command itself reports what cannot be resolved.
         let collection = edited_by(queue, &topic, subscription.as_deref(), &edit).ok()?;
         let change = queue.resolve_change(&collection, &edit, "", now).ok()?;
@@ -172,7 +172,7 @@ pub(in crate::service) async fn pin_schedule(
         let name = schedule.name.clone();
         let found = context
             .shard
-            .inspect(move |shard| shard.engine().schedule_topic(&name).map(str::to_owned));
+            .inspect(move |shard| shard.queue().schedule_topic(&name).map(str::to_owned));
         schedule.topic = found.await?;
     }
     Ok(())
@@ -203,7 +203,7 @@ async fn foreign_source(
     let limits = limits.clone();
     let topic = topic.to_owned();
     let found = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         let mut sources = queue.dead_letter_sources(queue.topic_id(&topic)?).into_iter();
         let foreign = sources.find(|source| !limits.allows(Action::Admin, Some(source)));
         foreign.map(|source| source.to_string())
@@ -239,7 +239,7 @@ async fn dead_letter_topic(
     let topic = topic.to_owned();
     let subscription = subscription.to_owned();
     let found = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         Some(queue.topic_view(queue.dead_topic(&topic, &subscription)?)?.name)
     });
     Ok(found.await?)
@@ -251,7 +251,7 @@ async fn topic_of_bulk_action(
 ) -> Result<Option<String>, ServiceError> {
     let found = context
         .shard
-        .inspect(move |shard| Some(shard.engine().bulk_action_status(number).ok()?.topic));
+        .inspect(move |shard| Some(shard.queue().bulk_action_status(number).ok()?.topic));
     Ok(found.await?)
 }
 
@@ -260,7 +260,7 @@ async fn topic_of_session(
     session: SessionId,
 ) -> Result<Option<String>, ServiceError> {
     let found =
-        context.shard.inspect(move |shard| Some(shard.engine().consumed_by(session)?.0.to_owned()));
+        context.shard.inspect(move |shard| Some(shard.queue().consumed_by(session)?.0.to_owned()));
     Ok(found.await?)
 }
 

@@ -129,8 +129,8 @@ async fn identities_of(
     places: Vec<(SubscriptionId, Offset)>,
 ) -> Result<BTreeMap<(SubscriptionId, Offset), Identity>, WireError> {
     let identities = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
-        let mut maker = shard.engine().id_maker();
+        let queue = shard.queue();
+        let mut maker = shard.queue().id_maker();
         let identified = places.into_iter().filter_map(|(id, offset)| {
             let topic = queue.topic_of_subscription(id)?;
             Some(((id, offset), maker.identity((topic, offset))))

@@ -54,7 +54,7 @@ pub async fn load(context: &Context, taken: &mut Taken) -> Result<(), WireError>
         return Ok(());
     }
     let reading = context.shard.inspect_slice(move |shard| {
-        let read = |(id, lease)| shard.engine().saved_values(id, lease);
+        let read = |(id, lease)| shard.queue().saved_values(id, lease);
         Vec::from_iter(leases.into_iter().map(read))
     });
     let mut found = Box::pin(reading).await.map_err(|_| stopped())?.into_iter();
@@ -79,7 +79,7 @@ pub async fn read(
     let lease = receipts.check(context).await?.lease(&call.receipt);
     let (id, lease) = lease.ok_or_else(lease_lost)?;
     let measuring = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         if subscriptions::find(queue, &call.topic, &call.subscription)? != id {
             return Err(lease_lost());
         }
@@ -89,7 +89,7 @@ pub async fn read(
     let bytes = bodies::cost(size.map_or(0, |(_, size)| response_bytes(size)));
     let reserving = context.memory.acquire(bytes, Class::Outbound, &caller.share);
     let permit = reserving.await?;
-    let reading = (context.shard).inspect_slice(move |it| it.engine().saved_values(id, lease));
+    let reading = (context.shard).inspect_slice(move |it| it.queue().saved_values(id, lease));
     let values = reading.await.map_err(|_| stopped())?;
     let mut list = SavedValueList::default();
     list.values = values.ok_or_else(lease_lost)?;

@@ -71,7 +71,7 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
     // A follower goes by the time of the log. Otherwise, catching up on an hour would look like a burst.
     let is_serving = context.cluster.is_serving_here();
     let end = context.shard.inspect(move |shard| {
-        if is_serving { shard.now() } else { shard.engine().last_applied_at() }
+        if is_serving { shard.now() } else { shard.queue().last_applied_at() }
     });
     let end = end.await?;
     if end.ms_since(start) == 0 {
@@ -122,7 +122,7 @@ pub(in crate::service) async fn show(
     let span = call.span;
     let limits = caller.limits().cloned().unwrap_or_default();
     let found = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         Wanted::of(queue, &call, &limits).map(|wanted| (wanted, queue.counted_since()))
     });
     let (wanted, counted_since) = found.await.map_err(|_| stopped())??;

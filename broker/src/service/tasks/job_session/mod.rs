@@ -137,7 +137,7 @@ pub(crate) async fn describe(
     let name = open.subscription.clone();
     let worker = scoped_id(caller, &open.worker);
     let described = context.shard.inspect(move |shard| {
-        let queue = shard.engine();
+        let queue = shard.queue();
         let id = subscriptions::find(queue, &topic, &name)?;
         let found = queue.topic_id(&topic).zip(queue.subscription_config(id));
         let (topic, config) = found.expect("the subscription has just been found");
@@ -177,7 +177,7 @@ impl JobSession {
         let held = held_jobs(context, opened.subscription, open.receipts).await?;
         let id = opened.subscription;
         let is_reserve_useless = open.reserved_slots == 0 || {
-            let asking = (context.shard).inspect(move |it| it.engine().ignores_excepted_tasks(id));
+            let asking = (context.shard).inspect(move |it| it.queue().ignores_excepted_tasks(id));
             asking.await.map_err(|_| stopped())?
         };
         let resumed = open.resume.filter(|it| it.session != NO_SESSION).zip(held);
@@ -395,7 +395,7 @@ impl JobSession {
         let offsets = Vec::from_iter(self.jobs.lock().keys().map(|lease| lease.offset));
         let id = self.subscription;
         let running = self.context.shard.inspect(move |shard| {
-            let task = |offset| shard.engine().task_of(id, offset).map(str::to_owned);
+            let task = |offset| shard.queue().task_of(id, offset).map(str::to_owned);
             offsets.into_iter().filter_map(task).collect()
         });
         running.await.map_err(|_| stopped())
@@ -440,7 +440,7 @@ async fn held_jobs(
             let (_, lease) = receipts.lease(&receipt).filter(|(of, _)| *of == id)?;
             let job = HeldJob {
                 receipt,
-                is_suspect: shard.engine().attempt_flags(id, lease.offset).is_suspect,
+                is_suspect: shard.queue().attempt_flags(id, lease.offset).is_suspect,
                 renewed_at: Instant::now(),
                 lost_at: None,
             };

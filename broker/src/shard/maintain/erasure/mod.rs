@@ -494,7 +494,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 match &mut self.replica {
                     Some(replica) => replica.request_reclaim((topic, ranges)),
                     None if is_full => marking.repeat_us = 0,
-                    None => self.push_unawaited(&Record::LetGo { topic, ranges }),
+                    None => self.push_unawaited(&Record::Reclaim { topic, ranges }),
                 }
             }
         }

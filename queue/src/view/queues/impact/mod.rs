@@ -71,7 +71,7 @@ impl Queue {
                 return self.surveyed_impact(&operation.record(), survey, now);
             }
             // Its counts are in its outcome.
-            Record::Redrive { .. } | Record::Steer(_) => return Impact::default(),
+            Record::Redrive { .. } | Record::Edit(_) => return Impact::default(),
             _ => {}
         }
         let mut survey = survey.or_else(|| self.survey(record));

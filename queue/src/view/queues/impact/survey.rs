@@ -89,7 +89,7 @@ impl Survey {
     /// Returns the record that takes the place of one that starts a redrive, and spares `apply` the count.
     #[must_use]
     pub fn counted_redrive(&self, record: &Record<'_>) -> Option<Record<'static>> {
-        if let Record::Steer(edit) = record
+        if let Record::Edit(edit) = record
             && let EditRecord::StartBulkAction(plan) = &**edit
         {
             return Some(EditRecord::StartCounted(plan.clone(), self.facts.letters).into());
@@ -191,7 +191,7 @@ impl Queue {
                 needs.topic = *topic;
                 needs.letters = Some(letters);
             }
-            Record::Steer(edit) if self.has_level(Level::Causes) => {
+            Record::Edit(edit) if self.has_level(Level::Causes) => {
                 let EditRecord::StartBulkAction(plan) = &**edit else {
                     return None;
                 };

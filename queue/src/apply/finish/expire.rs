@@ -53,7 +53,7 @@ impl Queue {
             Expired::Subscription { subscription, after_ms, in_steps } => {
                 if self.begin_expiry(*subscription, *after_ms, out) {
                     let deletion = BulkOperation::DeleteSubscription(*subscription);
-                    let record = if in_steps {
+                    let record = if *in_steps {
                         Record::Bulk(BulkRecord::Begin(deletion))
                     } else {
                         deletion.record()

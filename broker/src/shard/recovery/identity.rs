@@ -10,9 +10,12 @@ use crate::shard::Shard;
 use crate::shard::respond::Origin;
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Logs a new identity, if the queue has identities at `level`.
-    pub(in crate::shard) fn push_identity(&mut self, level: u32) {
-        if level >= Level::Tasks.number() {
+    /// Logs a rise of the feature level, if the queue is below `level`, and then a new identity.
+    pub(in crate::shard) fn push_level_and_identity(&mut self, level: u32) {
+        if self.queue.level() < level {
+            self.push(&Record::Level(level), Origin::Own);
+        }
+        if level.max(self.queue.level()) >= Level::Tasks.number() {
             let record = self.new_identity();
             self.push(&record, Origin::Own);
         }

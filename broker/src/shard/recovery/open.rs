@@ -222,10 +222,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 shard.push(&loss, Origin::Own);
             }
             // A cluster's level waits for `cluster upgrade`. A single broker has no other version to wait for.
-            if shard.queue.level() < level {
-                shard.push(&Record::Level(level), Origin::Own);
-            }
-            shard.push_identity(level.max(shard.queue.level()));
+            shard.push_level_and_identity(level);
             shard.commit_group(&mut crate::shard::io::Outbox::default())?;
         }
         Ok(shard)

@@ -27,7 +27,7 @@ use crate::shard::maintain::{RECLAIM_RUNS_MAX, place_of};
 use crate::shard::planted::{self, Bug};
 use crate::shard::respond::{Origin, rows_of};
 use crate::shard::{CommitStats, Fatal, Shard, tables};
-use crate::status::cluster_state::LEVEL_MAX;
+use crate::status::cluster_state::{LEVEL_MAX, LEVEL_MIN};
 
 /// A log entry on its way to or from other members.
 #[derive(Clone, Debug)]
@@ -116,7 +116,8 @@ impl Replica {
 /// Leading.
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Begins a leader epoch. Every entry of earlier epochs must have been applied, or be certain never to commit.
-    /// The first proposal is the `Start` record; clients may connect once it is applied.
+    /// The first proposal is the `Start` record; clients may connect once it is applied. The same entry raises a
+    /// feature level below [`LEVEL_MIN`], so nothing is served or proposed at such a level.
     pub fn lead(&mut self, term: u64) {
         // The previous leader's clock may have been ahead, and timestamps must keep rising.
         let now = self.timestamper.now().max(self.queue.last_timestamp());
@@ -134,7 +135,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         });
         self.repeat_digests();
         self.push(&Record::Start { recovery_epoch }, Origin::Own);
-        self.push_identity(self.queue.level());
+        self.push_level_and_identity(LEVEL_MIN);
         self.propose_group(&mut Outbox::default());
     }
 
@@ -230,8 +231,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.is_leading() && !self.is_waiting() {
             let level = std::mem::take(&mut self.replica_mut().wanted_level);
             if level > self.queue.level() {
-                self.push(&Record::Level(level), Origin::Own);
-                self.push_identity(level);
+                self.push_level_and_identity(level);
             }
             for (topic, ranges) in std::mem::take(&mut self.replica_mut().reclaim_requests) {
                 if self.is_group_full_of_inputs() {

@@ -23,6 +23,8 @@ pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(15 * 60);
 /// This many exchanges of reports with the same outcome are no accident.
 const STREAK_MIN: u32 = 3;
 
+/// The lowest feature level at which this version serves. Every release that can be a member beside it supports that level.
+pub const LEVEL_MIN: u32 = millpond_queue::Level::Holds.number();
 /// The highest feature level that this version supports. See `cluster/forming/upgrade.rs`.
 pub const LEVEL_MAX: u32 = millpond_queue::Level::NEWEST.number();
 

@@ -55,6 +55,9 @@ pub struct SeenJob {
 impl Witness {
     pub fn new(store_id: [u8; 16]) -> Self {
         let seed = u128::from_le_bytes(store_id) as u64;
+        if std::env::var_os("MILLPOND_SIM_RECORD").is_some() {
+            eprintln!("store {}", hex::encode(store_id));
+        }
         let mut queue = Queue::new(Options { seed, ..Options::default() });
         queue.set_store_id(&store_id);
         queue.keep_journal(true);
@@ -75,6 +78,18 @@ impl Witness {
 
     /// Applies a record, and returns its events.
     pub fn apply(&mut self, place: RecordId, at: Timestamp, record: &Record<'_>) -> Vec<Event> {
+        if std::env::var_os("MILLPOND_SIM_RECORD").is_some() {
+            let mut body = Vec::new();
+            record.encode(&mut body);
+            let body = hex::encode(body);
+            eprintln!(
+                "record {} {} {} {} {body}",
+                place.index.0,
+                place.record,
+                at.0,
+                record.kind()
+            );
+        }
         let may_fail = matches!(record.unnamed(), Record::SettleTaken(_) | Record::TimedOut(_));
         let held = Vec::from_iter((0..TASKS.len()).filter(|task| may_fail && self.is_held(*task)));
         let asked = self.asked_by(record);

@@ -64,7 +64,8 @@ def report_unpaid() -> None:
 @exports.task(max_attempts=3, processing_timeout=3600)
 def export_orders() -> Path:
     """Writes a CSV file, and returns its path. A real shop uploads it, and returns a link."""
-    job, rows = current_job(), Order.objects.order_by("id").values_list("id", "cents", "state")
+    job = current_job()
+    rows = Order.objects.order_by("id").values_list("id", "cents", "state")
     path = Path(tempfile.gettempdir(), f"orders-{job.id}.csv")
     with path.open("w", newline="") as file:
         writer = csv.writer(file)

@@ -261,7 +261,8 @@ export class Millpond extends Client {
     route: RunnerConfig["route"],
     hooks: Pick<MillpondOptions, "around" | "onSettled"> = this.#options,
   ): ManagedWorker {
-    const [{ around, onSettled }, { warn, warnOnce, logError }] = [hooks, this];
+    const { around, onSettled } = hooks;
+    const { warn, warnOnce, logError } = this;
     this.clusters.checkOrder(topic.name, options.order);
     const { telemetry = true } = this.#options;
     const shared = { clusters: this.clusters, targetOf: this.#targetOf, telemetry, warn, warnOnce, logError };

@@ -3,7 +3,8 @@
 import { toBytes } from "./bytes.js";
 import { type Duration, toMs } from "./duration.js";
 
-export const [COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER] = ["mp-coalesce-key", "mp-debounce-max-ms"];
+export const COALESCE_KEY_HEADER = "mp-coalesce-key";
+export const DEBOUNCE_MAX_HEADER = "mp-debounce-max-ms";
 
 const KEY_BYTES_MAX = 200;
 const DEBOUNCE_MS_MAX = 30 * 86_400_000;

@@ -86,7 +86,8 @@ export function payloadWithoutTypes(payload: Uint8Array): Uint8Array {
   const start = `["${TYPED_LABEL}",`;
   if (toLossyText(payload.subarray(0, start.length)) !== start) return payload;
   const rest = toLossyText(payload.subarray(start.length));
-  let [depth, isInString] = [0, false];
+  let depth = 0;
+  let isInString = false;
   for (const { 0: token, index } of rest.matchAll(/\\.|["{}]/g)) {
     if (token === '"') isInString = !isInString;
     else if (!isInString && token === "{") depth++;

@@ -100,7 +100,9 @@ export class Combiner {
 
 /** Returns how many parts go into the next request. */
 function fitting(queue: Joined[]): number {
-  let [count, bytes, values] = [0, 0, VALUES_PER_PART];
+  let count = 0;
+  let bytes = 0;
+  let values = VALUES_PER_PART;
   const end = queue.findIndex(([part], index) => {
     count += part.count;
     bytes += part.bytes + part.topic.length;

@@ -100,7 +100,8 @@ export class ReceivedContent implements Content {
 
   get idempotencyKey(): string | undefined {
     const key = allHeadersOf(this.#json).find(([name]) => KEY_HEADERS.includes(name))?.[1];
-    const [text, task] = [key && toLossyText(key), taskOf(this.#json)];
+    const text = key && toLossyText(key);
+    const task = taskOf(this.#json);
     return task !== undefined && text?.endsWith(`@${task}`) ? text.slice(0, -task.length - 1) : text;
   }
 

@@ -29,8 +29,10 @@ export interface LimitsJson {
   max_in_flight?: number | "none";
 }
 
-/** The broker's limits. */
-const [PER_DAY_MAX, BURST_MAX, IN_FLIGHT_MAX] = [86_400_000_000, 1_000_000, 100_000];
+// The broker's limits.
+const PER_DAY_MAX = 86_400_000_000;
+const BURST_MAX = 1_000_000;
+const IN_FLIGHT_MAX = 100_000;
 const DAY_MS = 86_400_000;
 const RATE = /^(\d*\.?\d+)(?: *(?:\/| per ) *(\d*\.?\d+)? *([a-z]+))?$/;
 const PERIODS_MS: [RegExp, number][] = [

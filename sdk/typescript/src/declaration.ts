@@ -54,7 +54,8 @@ interface ResultJson {
 /** Any further topics are declared only by their sends. */
 const TOPICS_MAX = 500;
 const SCHEDULES_MAX = 1000;
-const [RETRY_MS, PROBE_MS] = [5000, 60_000];
+const RETRY_MS = 5000;
+const PROBE_MS = 60_000;
 const START_OVER_MS = 500;
 const SENDER_TIMEOUT_MS = 1000;
 const INVALID_POLICY = 47;
@@ -84,7 +85,8 @@ export class Declared {
     this.#topics.set(name, Object.assign(known, { ...settings, ...known }));
     if (isNew) this.onChange?.(name);
     for (const [setting, value] of Object.entries(settings)) {
-      const [first, second] = [JSON.stringify(known[setting]), JSON.stringify(value)];
+      const first = JSON.stringify(known[setting]);
+      const second = JSON.stringify(value);
       if (first !== second) warn(`topic ${name}: the code states ${setting} as both ${first} and ${second}`);
     }
   }
@@ -250,7 +252,9 @@ export class Declarer {
    * pause for a deployment, and the schedule would run nowhere.
    */
   async #createStandby(timeoutMs: number): Promise<void> {
-    const [connection, standby, options] = [this.#connection, this.#standby, { retryMs: 0, timeoutMs }];
+    const connection = this.#connection;
+    const standby = this.#standby;
+    const options = { retryMs: 0, timeoutMs };
     for (const topic of new Set(standby.map((one) => one.topic))) {
       const missing = new Set(standby.filter((one) => one.topic === topic).map(({ name }) => name));
       try {

@@ -107,7 +107,8 @@ function firstWorst(sent: unknown, arrived: unknown, schema: unknown): Differenc
     } else if (!isObject(one) || !isObject(other)) {
       if (one !== other) note("converted", (field) => `${field} would arrive with another value`);
     } else if (isIterable(one) && isIterable(other)) {
-      const [items, others] = [[...one], [...other]];
+      const items = [...one];
+      const others = [...other];
       if (others.length > items.length) note("converted", (field) => `${field} would arrive with more items`);
       if (others.length < items.length)
         note(isOpaque(one) ? "lost" : "converted", (field) => `${field} would arrive with fewer items`);

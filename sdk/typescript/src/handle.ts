@@ -250,10 +250,8 @@ export class Handle<R = unknown> {
   /** Resolves with the job as a listing gives it, or with undefined if it is unknown or forgotten. */
   async record(): Promise<JobRecord | undefined> {
     const summary = await this.#lookUp(this.#name);
-    const [{ id, topic, state }, { client, codec = untypedCodec(client.parser("a job's data")) }] = [
-      summary,
-      this.#scope,
-    ];
+    const { id, topic, state } = summary;
+    const { client, codec = untypedCodec(client.parser("a job's data")) } = this.#scope;
     if (!id || !topic || state === "unknown" || state === "forgotten") return undefined;
     const path = `/v1/messages?${queryOf({ topic, id })}`;
     const [row] =
@@ -342,10 +340,8 @@ export class Handle<R = unknown> {
     const { client, topic, subscription } = this.#scope;
     const hasJob = async (asked: Client, limits: Partial<Call>) =>
       (await summaryOf(asked, { topic, subscription, ...this.#name }, limits)).id !== null;
-    const [homes, isId] = [
-      topic === undefined ? candidates : client.clusters.homes(topic),
-      this.#name.id !== undefined,
-    ];
+    const homes = topic === undefined ? candidates : client.clusters.homes(topic);
+    const isId = this.#name.id !== undefined;
     const found = await (isId ? locateId(homes, candidates, hasJob, options) : locateKey(homes, hasJob, options));
     if (found && this.#scope.candidates) this.#scope = { ...this.#scope, client: found, candidates: undefined };
     return found !== undefined || !isId;
@@ -381,7 +377,9 @@ export class Handle<R = unknown> {
     warnOfOptions(client.warnOnce, "a wait", options, ["signal"]);
     if ((timeout as unknown) === undefined) throw new TypeError('a wait needs a timeout, as in result("30s")');
     const deadline = now() + toMs("timeout", timeout);
-    let [name, failures, warnAt] = [this.#name, 0, now() + LONG_POLL_MS / 2];
+    let name = this.#name;
+    let failures = 0;
+    let warnAt = now() + LONG_POLL_MS / 2;
     signal?.throwIfAborted();
     // Nothing happens to a recorded job until the test runs it.
     for (let leftMs = deadline - now(); leftMs > 0 && !client.recording; leftMs = deadline - now()) {
@@ -400,7 +398,8 @@ export class Handle<R = unknown> {
         if (summary.finished || isHopeless || now() >= deadline) return this.#finished(summary);
         // Its key may pass to a newer job as soon as it is finished.
         if (summary.id !== null) name = { id: summary.id };
-        [problem, failures] = [mayArrive ? "it has not arrived" : undefined, 0];
+        problem = mayArrive ? "it has not arrived" : undefined;
+        failures = 0;
       }
       if (problem && warnAt <= now() && now() < deadline) {
         if (now() >= (nextWarningAt.get(client) ?? 0)) {
@@ -479,8 +478,13 @@ export async function count(client: Client, topic: string, subscription: string)
   const path = `${subscriptionPath(topic, subscription)}/counts`;
   const homes = await gather(client.clusters.homes(topic), (home) => get<Counts>(home, path, { expects: "ready" }));
   const sum = (state: keyof Counts) => homes.reduce((total, counts) => total + counts[state], 0);
-  const [ready, running, delayed, retrying] = [sum("ready"), sum("running"), sum("delayed"), sum("retrying")];
-  const [dead, succeeded, cancelled] = [sum("dead"), sum("succeeded"), sum("cancelled")];
+  const ready = sum("ready");
+  const running = sum("running");
+  const delayed = sum("delayed");
+  const retrying = sum("retrying");
+  const dead = sum("dead");
+  const succeeded = sum("succeeded");
+  const cancelled = sum("cancelled");
   const unfinished = ready + running + delayed + retrying;
   return { ready, running, delayed, retrying, unfinished, dead, succeeded, cancelled };
 }

@@ -9,7 +9,8 @@ interface SubscriptionJson {
   rules?: { priorities?: boolean | null };
 }
 
-const [CHECK_TIMEOUT_MS, RECHECK_MS] = [10_000, 60_000];
+const CHECK_TIMEOUT_MS = 10_000;
+const RECHECK_MS = 60_000;
 
 /** Returns a warning if `options` is no object, or has an option that `call` does not know. */
 export function ignoredOptions(call: string, options: unknown, known: readonly string[]): string | undefined {
@@ -39,7 +40,8 @@ export class PriorityCheck {
   }
 
   async #ask(client: Client, topic: string, subscription: string): Promise<void> {
-    const [path, call] = [subscriptionPath(topic, subscription), { retryMs: 0, timeoutMs: CHECK_TIMEOUT_MS }];
+    const path = subscriptionPath(topic, subscription);
+    const call = { retryMs: 0, timeoutMs: CHECK_TIMEOUT_MS };
     const { rules } = await client.connection.json<SubscriptionJson>("GET", path, undefined, call);
     this.#dueAt = Infinity;
     if (!rules?.priorities) client.warnOnce(`the queue ${topic} ignores priority; give it priorities: true`);

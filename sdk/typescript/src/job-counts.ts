@@ -75,7 +75,8 @@ async function countHistory(
       for (let from: number | null = 0; from !== null && count < limit;) {
         const body = { outcomes, tasks: group, limit: Math.min(limit - count, Number.MAX_SAFE_INTEGER) };
         const part: Part = await home.connection.json("POST", path, { ...body, from }, { expects: "count" });
-        [count, from] = [count + part.count, part.next];
+        count += part.count;
+        from = part.next;
       }
     }
   } catch (error) {
@@ -96,7 +97,8 @@ async function* tallies(place: Place, home: Client, states: readonly ListedState
   }
   // The broker keeps no counts before a worker has registered. Below feature level 5, they have a rescheduled job as retrying,
   // although it is listed as delayed. The other route is always exact, and scans only if it must.
-  const [own, isSplit] = [kept.filter(isSelected), states.includes("delayed") !== states.includes("retrying")];
+  const own = kept.filter(isSelected);
+  const isSplit = states.includes("delayed") !== states.includes("retrying");
   if (kept.length > 0 && !(isSplit && own.some(({ retrying }) => retrying))) {
     yield* own;
     return;

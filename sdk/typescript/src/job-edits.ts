@@ -104,7 +104,8 @@ export async function erase(home: Client, path: string, conditions: object, limi
   for (let from: number | null = 0; from !== null && removed < limit;) {
     const body: object = { ...conditions, limit: Math.min(limit - removed, Number.MAX_SAFE_INTEGER), from };
     const step: Step = await home.connection.change("POST", `${path}/finished/purge`, body, { expects: "purged" });
-    [removed, from] = [removed + step.purged, step.next];
+    removed += step.purged;
+    from = step.next;
   }
   return removed;
 }

@@ -34,7 +34,8 @@ export interface Row extends RowJson {
 }
 
 export const PAGE_MAX = 1000;
-const [PAGE_MIN, PAGE_DEFAULT] = [20, 200];
+const PAGE_MIN = 20;
+const PAGE_DEFAULT = 200;
 const BATCH_CHARACTERS_MAX = 4 << 20;
 const SEPARATE_HISTORIES_MAX = 3;
 
@@ -137,7 +138,9 @@ async function* search(place: Place, home: Client, tasks: Selected["tasks"], siz
 
 function inState(place: Place, home: Client, state: ListedState, tasks: Selected["tasks"], size: number) {
   const path = subscriptionPath(place.queue, place.subscription);
-  const [filter, limit, outcomes] = [filterOf(tasks), String(size), OUTCOMES[state]];
+  const filter = filterOf(tasks);
+  const limit = String(size);
+  const outcomes = OUTCOMES[state];
   if (state === "dead") {
     const query = new URLSearchParams(queryOf({ filter, limit }));
     return ofTasks(tasks, presentDeadLetters<RowJson & { dead_at: string }>(home.connection, path, query));
@@ -183,19 +186,22 @@ async function* merged<T>(lists: AsyncGenerator<T, void>[], rank: (item: T) => n
 }
 
 async function* withSummaries(place: Place, rows: AsyncIterable<Row>, size: number) {
-  let [batch, characters]: [Row[], number] = [[], 0];
+  let batch: Row[] = [];
+  let characters = 0;
   for await (const row of rows) {
     characters += (row.payload ?? row.payload_base64 ?? "").length;
     if (batch.push(row) < size && characters < BATCH_CHARACTERS_MAX) continue;
     yield* await lookUp(place, batch);
-    [batch, characters] = [[], 0];
+    batch = [];
+    characters = 0;
   }
   yield* await lookUp(place, batch);
 }
 
 async function lookUp({ subscription }: Place, rows: Row[]): Promise<[Row, SummaryJson][]> {
   type Results = { results: { index: number; message: SummaryJson; error?: ErrorJson; status?: number }[] };
-  const [found, pairs] = [new Map<Row | undefined, SummaryJson>(), [] as [Row, SummaryJson][]];
+  const found = new Map<Row | undefined, SummaryJson>();
+  const pairs: [Row, SummaryJson][] = [];
   for (const row of rows) {
     const { home, id } = row;
     let summary = await home.recording?.summary({ id, subscription });

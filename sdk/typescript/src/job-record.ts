@@ -59,7 +59,8 @@ export async function contentOf<T>(
   json: ContentJson,
   codec = codecOf<T>(undefined),
 ): Promise<Pick<JobRecord<T>, "task" | "data" | "payload" | "key" | "headers">> {
-  const [{ task, key, headers }, payload] = [new ReceivedContent(json), toLossyText(payloadOf(json))];
+  const { task, key, headers } = new ReceivedContent(json);
+  const payload = toLossyText(payloadOf(json));
   const decode = async () => codec.decode(payload || "{}");
   const data = json.headers ? await decode().catch(() => undefined) : undefined;
   const own = Object.entries(headers).filter(([name]) => name !== TASK_HEADER);

@@ -50,7 +50,8 @@ function noneIfMissing(error: unknown): number {
 
 /** It names each dead letter by its offset, so no broker can remove one that was not selected. */
 async function purgeDead(place: Place, home: Client, removal: Removal) {
-  const [path, offsets] = [subscriptionPath(place.queue, place.subscription), [] as number[]];
+  const path = subscriptionPath(place.queue, place.subscription);
+  const offsets: number[] = [];
   let removed = 0;
   for await (const { offset } of oldRows(place, home, "dead", removal)) {
     if (offsets.push(offset) === PAGE_MAX) removed += await purge(home, path, { offsets: offsets.splice(0) });

@@ -23,8 +23,10 @@ const SENDS_MARGIN_BYTES = 1024;
 /** The number of topics in one group or one ack. */
 const TOPICS_MAX = 16;
 const KEY_BYTES_MAX = 1024;
-/** Each header counts with 6 bytes more. */
-const [HEADERS_MAX, HEADERS_BYTES_MAX, HEADER_OVERHEAD_BYTES] = [256, 1088 << 10, 6];
+const HEADERS_MAX = 256;
+const HEADERS_BYTES_MAX = 1088 << 10;
+/** Each header counts with this many bytes more. */
+const HEADER_OVERHEAD_BYTES = 6;
 const RANGES = [
   ["delay", "delay_ms", 0, DELAY_MS_MAX],
   ["ttl", "ttl_ms", 0, WAIT_MS_MAX],
@@ -98,7 +100,8 @@ export function excessOf(values: readonly { name: string; value: unknown }[]): s
 function headersOf(message: MessageJson): Header[] {
   const { header_list = [], unique } = message;
   // JavaScript may pass a key as a number, and null for none.
-  const [priority, key] = [message.priority, message.idempotency_key] as (string | number | null | undefined)[];
+  const priority = message.priority as number | null | undefined;
+  const key = message.idempotency_key as string | number | null | undefined;
   const headers: Header[] = coalesceHeaders(message);
   if (priority !== undefined && priority !== null) headers.push([PRIORITY_HEADER, String(priority)]);
   if (key !== undefined && key !== null) headers.push([unique ? "mp-unique-key" : "mp-idempotency-key", String(key)]);

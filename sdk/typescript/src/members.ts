@@ -7,10 +7,13 @@ import { now, sleepInBackground } from "./clock.js";
 import { ISOLATES_REQUESTS } from "./isolation.js";
 import type { Transport, Watch } from "./transport.js";
 
-/** How long a request, or a long poll, makes no progress before its member is probed. */
-const [STALL_MS, POLL_STALL_MS] = [1000, 2000];
-/** How long a member has for its probe before the others get one, and then after another has responded. */
-const [PROBE_MS, GRACE_MS] = [1000, 500];
+// How long a request, or a long poll, makes no progress before its member is probed.
+const STALL_MS = 1000;
+const POLL_STALL_MS = 2000;
+/** How long a member has for its probe before the others get one. */
+const PROBE_MS = 1000;
+/** How long it still has after another has responded. */
+const GRACE_MS = 500;
 const PROBE_TIMEOUT_MS = 3000;
 /** How long a frozen member is passed over. */
 const AVOID_MS = 10_000;

@@ -55,8 +55,10 @@ const OPTION_NAMES: readonly string[] = [
 ] satisfies (keyof SendOptions)[];
 /** The broker's limit on a payload. */
 const PAYLOAD_BYTES_MAX = 16 << 20;
-/** An object with up to 11 fields besides those of a coalesce key, and an object with two. */
-const [VALUES_PER_MESSAGE, VALUES_PER_HEADER] = [23, 5];
+/** An object with up to 11 fields besides those of a coalesce key. */
+const VALUES_PER_MESSAGE = 23;
+/** An object with two fields. */
+const VALUES_PER_HEADER = 5;
 
 export interface EncodedMessage {
   /** It has `at_ms` for the option `at`, which `withDelays` turns into a field of the HTTP API. */

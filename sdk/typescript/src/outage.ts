@@ -79,7 +79,8 @@ function isClass(test: OutageTest): test is ErrorClass {
 
 /** Returns an error, its causes and the members of its aggregates, nearest first. One that is left out hides its own. */
 function withCauses(error: unknown, isLeftOut: (fields: Fields) => boolean = () => false): unknown[] {
-  const [pending, found] = [[error], [] as unknown[]];
+  const pending = [error];
+  const found: unknown[] = [];
   while (pending.length > 0 && found.length <= CAUSES_MAX) {
     const one = pending.shift();
     const fields = Object(one) as Fields;

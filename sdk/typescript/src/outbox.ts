@@ -92,7 +92,8 @@ FROM ROWS FROM (json_to_recordset($1::json) AS (
       rows.push(json);
       if (checked) checks.push(checked);
     }
-    const [list, earlier] = [`[${rows.join()}]`, this.#waiting.get(client)];
+    const list = `[${rows.join()}]`;
+    const earlier = this.#waiting.get(client);
     if (!earlier && checks.length === 0) {
       await client.query(`${this.#statement} ORDER BY ordinality`, [list]);
       return;

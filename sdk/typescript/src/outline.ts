@@ -56,7 +56,8 @@ export class Outline {
 }
 
 function schemaAt(schema: Fields, key: string): unknown {
-  const [fields, { element, item }] = [fieldsOf(schema), definitionOf(schema)];
+  const fields = fieldsOf(schema);
+  const { element, item } = definitionOf(schema);
   return Object.hasOwn(fields, key) ? fields[key] : (valuesOf(schema) ?? element ?? item ?? schema.element);
 }
 

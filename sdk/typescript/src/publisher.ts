@@ -211,13 +211,17 @@ async function rejectInvalid(batch: Pending[]): Promise<Pending[]> {
 }
 
 function* batches(queue: Pending[]): Generator<Pending[]> {
-  let [start, bytes, values] = [0, 0, 0];
+  let start = 0;
+  let bytes = 0;
+  let values = 0;
   for (const [index, { message }] of queue.entries()) {
     bytes += message.bytes;
     values += message.values;
     if (index > start && (index - start === BATCH_MAX || bytes > BATCH_BYTES_MAX || values > BATCH_VALUES_MAX)) {
       yield queue.slice(start, index);
-      [start, bytes, values] = [index, message.bytes, message.values];
+      start = index;
+      bytes = message.bytes;
+      values = message.values;
     }
   }
   yield queue.slice(start);

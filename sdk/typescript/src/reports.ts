@@ -42,7 +42,8 @@ export function toProgress(value: unknown, parse: Parse = JSON.parse): unknown {
 
 /** Returns the stacks of an error and its causes. Other properties are left out, because they may hold secrets. */
 export function stackOf(thrown: unknown): string | undefined {
-  const [stacks, pending] = [[] as string[], [thrown]];
+  const stacks: string[] = [];
+  const pending = [thrown];
   for (let count = 0; pending.length > 0 && count <= CAUSES_MAX; count++) {
     const error = pending.shift();
     const [stack, cause, errors] = ["stack", "cause", "errors"].map((name) => propertyOf(error, name));
@@ -67,7 +68,8 @@ export function withoutReports<T extends object>(item: T): T {
 
 /** Returns whether an error may be about such a text. */
 export function mayConcernReports(code: number | undefined): boolean {
-  const [tooLarge, malformed] = [43, 48];
+  const tooLarge = 43;
+  const malformed = 48;
   return code === tooLarge || code === malformed;
 }
 

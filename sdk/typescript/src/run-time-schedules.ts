@@ -51,7 +51,8 @@ const DEFAULTS = { missed: "latest", overlap: "allow", key: "", priority: null }
 
 /** @internal */
 export async function setSchedule<T>(place: Place<T>, name: string, given: SettingsJson): Promise<ScheduleRecord<T>> {
-  const [stored, { client, queue: topic }] = [storedName(place, name), place];
+  const stored = storedName(place, name);
+  const { client, queue: topic } = place;
   const stated = Object.entries(given).filter(([, value]) => value !== undefined && value !== null);
   const fields = { ...DEFAULTS, ...(!!given.cron && { time_zone: "UTC" }), ...Object.fromEntries(stated) };
   const message = fields as unknown as ScheduleJson["message"];

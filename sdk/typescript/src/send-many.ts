@@ -36,7 +36,8 @@ export async function sendMany<V>(
   const results: Outcome[] = [];
   const unsentMax = "length" in values || "size" in values ? Infinity : UNSENT_MAX;
   let batch: Promise<Outcome>[] = [];
-  let [bytes, unsent] = [0, 0];
+  let bytes = 0;
+  let unsent = 0;
   /** The error after which no value is sent. */
   let stop: MillpondError | undefined;
   const finish = async () => {
@@ -60,7 +61,9 @@ export async function sendMany<V>(
       if (batch.length < BATCH_MAX && bytes < BATCH_BYTES_MAX) continue;
       const sent = await Promise.all(batch);
       results.push(...sent);
-      [batch, bytes, stop] = [[], 0, sent.find(affectsEveryMessage)];
+      batch = [];
+      bytes = 0;
+      stop = sent.find(affectsEveryMessage);
     }
   } catch (error) {
     throw withResults(error, await finish());

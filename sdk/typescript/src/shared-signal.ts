@@ -8,7 +8,8 @@ export async function withOwnSignal<T>(
   work: (signal?: AbortSignal) => Promise<T>,
 ): Promise<T> {
   if (!shared || shared.aborted) return work(shared);
-  const [own, all] = [new AbortController(), followers.get(shared) ?? new Set<AbortController>()];
+  const own = new AbortController();
+  const all = followers.get(shared) ?? new Set<AbortController>();
   followers.set(shared, all.add(own));
   if (all.size === 1) shared.addEventListener("abort", abortFollowers);
   try {

@@ -128,10 +128,12 @@ const NAME_BYTES_MAX = 128;
 const REDRIVE_NAMES = "reason code error errorContains filter search offsets limit rate target cluster".split(" ");
 /** A schedule that comes this long after its task is no part of a module's declarations. */
 const LATE_MS = 5000;
+const TIMEOUT_MS_MIN = 100;
 /** The broker renews no lease beyond 12 hours. */
-const [TIMEOUT_MS_MIN, TIMEOUT_MS_MAX] = [100, 12 * 3_600_000];
+const TIMEOUT_MS_MAX = 12 * 3_600_000;
 const OUTAGE_MAX_MS_MIN = 1000;
-const [BACKOFF_INITIAL_MS, BACKOFF_MAX_MS] = [1000, 600_000];
+const BACKOFF_INITIAL_MS = 1000;
+const BACKOFF_MAX_MS = 600_000;
 const NOT_AN_OBJECT = "a task's data must be an object, such as { id: 7 } or {}";
 
 /** A topic whose jobs are run by tasks. */
@@ -212,7 +214,8 @@ export class SendingQueue extends ManagedQueue {
   /** @internal Returns the settings that are new. They may come from several modules, but must not contradict each other. */
   additions(known: SettingsJson, given: SettingsJson): SettingsJson {
     for (const [name, value] of Object.entries(given)) {
-      const [before, after] = [JSON.stringify(known[name] ?? value), JSON.stringify(value)];
+      const before = JSON.stringify(known[name] ?? value);
+      const after = JSON.stringify(value);
       if (before !== after) throw new TypeError(`the queue ${this.name} already has ${name} ${before}, not ${after}`);
     }
     return Object.fromEntries(Object.entries(given).filter(([name]) => !(name in known)));
@@ -453,7 +456,8 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   async redrive(selection: DeadLetterConditions & RedriveOptions = {}): Promise<number> {
     checkSelection("redrive", selection, REDRIVE_NAMES);
     checkConditions("redrive", selection);
-    const [{ limit, filter, cluster, ...rest }, { clusters }] = [selection, this.#client];
+    const { limit, filter, cluster, ...rest } = selection;
+    const { clusters } = this.#client;
     if (rest.offsets?.length === 0) return 0;
     const conditions = Object.fromEntries(Object.entries(rest).map(([name, value]) => [snakeCase(name), value]));
     // Each home has its own offsets.
@@ -484,7 +488,8 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   }
 
   async #controlOwnQueue(fields: Omit<TaskControl, "topic" | "task">): Promise<void> {
-    const [client, control] = [this.#client, { topic: this.queue, task: this.name, ...fields }];
+    const client = this.#client;
+    const control = { topic: this.queue, task: this.name, ...fields };
     if (client.recording) {
       client.recording.control(control);
       return;

@@ -267,7 +267,8 @@ export class SendingTopic<T, Short = never> {
   }
 
   async #sendGroup({ json, targets }: Tree): Promise<SendResult> {
-    const [client, { connection }] = [this.#client, this.#client];
+    const client = this.#client;
+    const { connection } = client;
     for (const { topic } of targets) if (client.declarer(topic).isDue) await client.declarer(topic).declare();
     const post = () =>
       connection.call({

@@ -72,7 +72,8 @@ class App:
         headers: Mapping[str, str] | None = None,
     ) -> None:
         timeout_s = seconds(send_timeout, "send_timeout")
-        version, fields = checked_version(version), checked_headers(headers)
+        version = checked_version(version)
+        fields = checked_headers(headers)
         config = Config(timeout_s, api, token, token_file, ca, consumer, fail_fast, version, headers=fields)
         self._clusters = Clusters(config, trace_context, outbox_table, clusters or {})
         self._client = self._clusters.client(None)
@@ -267,7 +268,8 @@ class App:
         if query:
             given = {name: str(value).lower() if isinstance(value, bool) else value for name, value in query.items()}
             path += ("&" if "?" in path else "?") + urlencode(given, doseq=True)
-        method, data = method.upper(), body if body is None or isinstance(body, bytes) else to_json(body)
+        method = method.upper()
+        data = body if body is None or isinstance(body, bytes) else to_json(body)
         transport = self._clusters.client(cluster).transport
         response = transport.request(method, path, data, repeatable=method == "GET", retry_proxy=False)
         if response.headers.get("content-type", "").lower().startswith("application/x-ndjson"):

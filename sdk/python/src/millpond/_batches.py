@@ -90,10 +90,13 @@ def batches(messages: Iterable[Outgoing]) -> Iterator[list[Outgoing]]:
     batch: list[Outgoing] = []
     size = values = 0
     for message in messages:
-        size, values = size + len(message.encoded), values + message.values
+        size += len(message.encoded)
+        values += message.values
         if batch and (len(batch) == BATCH_MESSAGES_MAX or size > _BATCH_BYTES_MAX or values > BATCH_VALUES_MAX):
             yield batch
-            batch, size, values = [], len(message.encoded), message.values
+            batch = []
+            size = len(message.encoded)
+            values = message.values
         batch.append(message)
     if batch:
         yield batch

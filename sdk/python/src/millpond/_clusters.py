@@ -48,7 +48,10 @@ class Clusters:
                 outbox = Outbox(table)
                 _check_unshared(name, table, tables)
                 tables[name] = table
-            api, token, token_file, ca = given.get("api"), given.get("token"), given.get("token_file"), given.get("ca")
+            api = given.get("api")
+            token = given.get("token")
+            token_file = given.get("token_file")
+            ca = given.get("ca")
             own = replace(config, api=api, token=token, token_file=token_file, ca=ca, cluster=str(name))
             own = replace(own, headers=checked_headers(given.get("headers")))
             self._clients[own.cluster] = Client(own, trace, outbox)

@@ -6,7 +6,8 @@ from typing import Any
 from ._durations import milliseconds
 
 COALESCE_OPTIONS = ("coalesce_key", "debounce", "debounce_max")
-COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER = "mp-coalesce-key", "mp-debounce-max-ms"
+COALESCE_KEY_HEADER = "mp-coalesce-key"
+DEBOUNCE_MAX_HEADER = "mp-debounce-max-ms"
 
 _KEY_BYTES_MAX = 200
 _DEBOUNCE_MS_MAX = 30 * 86_400_000

@@ -79,7 +79,8 @@ class Config:
 
     def resolved(self) -> "Config":
         """Returns these settings for another process, whose environment and directory may differ."""
-        (token, token_file), ca_file = self._token_source(), self.ca_file()
+        token, token_file = self._token_source()
+        ca_file = self.ca_file()
         return replace(
             self,
             api=self._urls(),

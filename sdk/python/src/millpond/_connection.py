@@ -135,7 +135,8 @@ class Connection:
                 self._wait(writing=isinstance(error, ssl.SSLWantWriteError))
 
     def _wait(self, *, writing: bool) -> None:
-        (timeout_s, check), since = self._patience, now()
+        timeout_s, check = self._patience
+        since = now()
         left_s = timeout_s
         while not self._is_ready(min(left_s, _CHECK_INTERVAL_S) if check else left_s, writing=writing):
             if (left_s := since + timeout_s - now()) <= 0:

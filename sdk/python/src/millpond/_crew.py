@@ -70,7 +70,8 @@ class Crew:
         with self._changed:
             while True:
                 self._is_waking = False
-                due_at, time = self._due_at(), now()
+                due_at = self._due_at()
+                time = now()
                 if due_at <= time:
                     if work := self._claim():
                         if self._due_at() < math.inf:

@@ -27,7 +27,8 @@ from ._pages import list_all
 # Any further topics are declared only by their sends.
 _TOPICS_MAX = 500
 _SCHEDULES_MAX = 1_000
-_RETRY_S, _PROBE_S = 5.0, 10.0
+_RETRY_S = 5.0
+_PROBE_S = 10.0
 _START_OVER_S = 0.5
 _INVALID_POLICY = 47
 _NAME_RULE = "a name has 1 to 200 letters, digits, '-', '_' and '.'"
@@ -140,13 +141,15 @@ class Declarer:
         if not isinstance(response, dict) or "notices" not in response:
             return
         # A broker of 0.6.0 does not name its store.
-        former, self._store_id = self._store_id, response.get("store_id", self._store_id)
+        former = self._store_id
+        self._store_id = response.get("store_id", self._store_id)
         if former not in (None, self._store_id):
             self._start_over()
             return
         self._is_complete |= response["complete"]
         self.due_at = now() + response["repeat_ms"] / 1000
-        notices, levels = response["notices"], {"changed": logging.INFO, "invalid": logging.ERROR}
+        notices = response["notices"]
+        levels = {"changed": logging.INFO, "invalid": logging.ERROR}
         self._invalid = [
             one["message"] for one in notices if one["kind"] == "invalid" and one["object"].startswith("schedule ")
         ]
@@ -222,7 +225,8 @@ class Declarer:
                 path = topic_path(topic["topic"])
                 shown = self._transport.request("GET", path, timeout_s=timeout_s, retry=False, expect="config").json()
                 if shown["rules"]["history_ms"] in (None, HISTORY_DEFAULT_MS) and not shown["config"]["retention_ms"]:
-                    topic["history"], self._is_complete = HISTORY_DEFAULT, False
+                    topic["history"] = HISTORY_DEFAULT
+                    self._is_complete = False
         self._unchecked = []
 
     def _text_of(self, notice: Fields) -> str:

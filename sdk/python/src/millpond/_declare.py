@@ -14,7 +14,8 @@ from ._http import Transport, log, subscription_path, topic_path
 from ._messages import Content, Fields
 
 _ALREADY_EXISTS = 42
-HISTORY_DEFAULT, HISTORY_DEFAULT_MS = "1d", 86_400_000
+HISTORY_DEFAULT = "1d"
+HISTORY_DEFAULT_MS = 86_400_000
 _POLL_S = 1.0
 CONCURRENCY_MAX = 10_000
 DEAD_HOOK = "on_dead"

@@ -5,7 +5,8 @@ from typing import Any
 
 from ._messages import Sent
 
-UNKNOWN_TOPIC, UNKNOWN_SUBSCRIPTION = 40, 41
+UNKNOWN_TOPIC = 40
+UNKNOWN_SUBSCRIPTION = 41
 MALFORMED = 48
 UPGRADE = "this library needs Millpond 0.6.0 or later; upgrade the broker"
 

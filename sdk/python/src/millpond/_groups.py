@@ -133,7 +133,8 @@ def _topic_of(part: object) -> Destination[Any]:
 
 def _check(options: Mapping[str, Any], level: int) -> None:
     given = {name for name, value in options.items() if value is not None and value is not False}
-    is_part, is_follow_up = level > 0 or "join" in given, "after" in given
+    is_part = level > 0 or "join" in given
+    is_follow_up = "after" in given
     for name in given & {"partial", "join"}:
         if options[name] is not True:
             raise TypeError(f"{name} must be True or False, not {options[name]!r}")

@@ -37,8 +37,10 @@ V = TypeVar("V")
 _WARNING_S = 10.0
 _NOT_ARRIVED = "it has not arrived"
 _NOWHERE = "none of the application's clusters has a job with this ID"
-_LAST_LOOK_S, _SILENCE_S_MAX = 2.0, 3.5
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
+_LAST_LOOK_S = 2.0
+_SILENCE_S_MAX = 3.5
+_PAUSE_S_MIN = 0.05
+_PAUSE_S_MAX = 1.0
 _CANCEL_TRIES_MAX = 8
 _ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
@@ -181,7 +183,8 @@ class Handle(Generic[R]):
         """Returns the job as a listing gives it, or None if it is unknown or forgotten."""
         if (summary := self._look_up())["state"] in ("unknown", "forgotten"):
             return None
-        client, query = self._scope.client, {"topic": summary["topic"], "id": summary["id"]}
+        client = self._scope.client
+        query = {"topic": summary["topic"], "id": summary["id"]}
         rows = (
             [summary["message"]]
             if client.recording
@@ -296,7 +299,8 @@ class Handle(Generic[R]):
         if not (scope := self._scope).candidates:
             return True
         has_job = partial(_has_job, {parameter: value for parameter, value in query.items() if parameter != "wait"})
-        homes, is_id = scope.homes.clients() if scope.homes else scope.candidates, "id" in query
+        homes = scope.homes.clients() if scope.homes else scope.candidates
+        is_id = "id" in query
         found = locate_id(homes, scope.candidates, has_job, options) if is_id else locate_key(homes, has_job, options)
         return self._note_cluster(found) or not is_id
 
@@ -330,7 +334,8 @@ class Handle(Generic[R]):
 
     def _poll(self, deadline: float) -> Fields:
         """Waits on the caller's thread, with requests of its own."""
-        wait, warn_at = Wait(self._name, deadline), now() + _WARNING_S
+        wait = Wait(self._name, deadline)
+        warn_at = now() + _WARNING_S
         while (left_s := deadline - now()) > 0:
             wait_s = min(left_s, _PAUSE_S_MAX if self._scope.candidates else _WARNING_S)
             limit_s = min(wait_s + RESPONSE_TIMEOUT_S, left_s + _LAST_LOOK_S)
@@ -358,9 +363,11 @@ class Handle(Generic[R]):
 
     def _search(self, deadline: float) -> Steps[Fields]:
         """Ends when the job's cluster and task are known. Returns a summary only if that has ended the wait."""
-        warn_at, pause_s = now() + _WARNING_S, _PAUSE_S_MIN
+        warn_at = now() + _WARNING_S
+        pause_s = _PAUSE_S_MIN
         while self._scope.candidates or self._scope.task:
-            is_last, ends_at = now() >= deadline, max(now(), deadline) + _LAST_LOOK_S
+            is_last = now() >= deadline
+            ends_at = max(now(), deadline) + _LAST_LOOK_S
             try:
                 summary = yield from self._search_once({"retry": is_last, "deadline": ends_at})
                 if is_last or is_over(self._name, summary):
@@ -380,9 +387,11 @@ class Handle(Generic[R]):
 
     def _search_once(self, options: Fields) -> Steps[Fields]:
         """Is `_look_up`, with each request on a thread of its cluster, so that a frozen one holds up no other."""
-        scope, query = self._scope, self._query
+        scope = self._scope
+        query = self._query
         if scope.candidates:
-            homes, has_job = scope.homes.clients() if scope.homes else scope.candidates, partial(_has_job, query)
+            homes = scope.homes.clients() if scope.homes else scope.candidates
+            has_job = partial(_has_job, query)
             if "id" not in query:
                 self._note_cluster((yield from search_key(homes, has_job, options)))
             elif not self._note_cluster((yield from search_id(homes, scope.candidates, has_job, options))):
@@ -396,9 +405,11 @@ class Handle(Generic[R]):
 
     def _follow(self, deadline: float) -> Steps[Fields]:
         """Returns the summary once the wait is over, or at the deadline."""
-        waits, query = self._scope.client.waits, self._query
+        waits = self._scope.client.waits
+        query = self._query
         if now() < deadline:
-            wait, warn_at = waits.add(query, deadline), now() + _WARNING_S
+            wait = waits.add(query, deadline)
+            warn_at = now() + _WARNING_S
             try:
                 while now() < deadline:
                     if now() >= warn_at:

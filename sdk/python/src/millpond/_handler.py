@@ -125,8 +125,10 @@ class Handler:
         job = self._open(message, signal, extend)
         if isinstance(job, Result):
             return job
-        job._on_progress, job._store = progress, store
-        guard, returned = _RunGuard(job), None
+        job._on_progress = progress
+        job._store = store
+        guard = _RunGuard(job)
+        returned = None
         try:
             with ExitStack() as stack:
                 for hook in self._hooks:
@@ -172,8 +174,10 @@ class Handler:
         job = self._open(message, signal, extend)
         if isinstance(job, Result):
             return job
-        job._on_progress, job._store = progress, store
-        guard, returned = _RunGuard(job), None
+        job._on_progress = progress
+        job._store = store
+        guard = _RunGuard(job)
+        returned = None
         try:
             with ExitStack() as stack:
                 for hook in self._hooks:
@@ -199,7 +203,8 @@ class Handler:
         return self._failed(job, failure) if failure else self._succeeded(job, returned)
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Job[Any] | Result:
-        content, fault = Content(message), None
+        content = Content(message)
+        fault = None
         try:
             if message.get("damaged"):
                 raise ValueError("the stored message is corrupt")
@@ -210,7 +215,9 @@ class Handler:
             data = typed_values.load(content.payload or b"{}")
         job = Job(data, message, self.spec.topic.name, self.spec.name, signal, extend)
         job._cluster = message.get(TAKEN_FROM, self.spec.topic.cluster)
-        job._is_task, job._fault, job._home_on = self.is_task, fault, self._home_on
+        job._is_task = self.is_task
+        job._fault = fault
+        job._home_on = self._home_on
         running_job.set(job)
         watch_sqlalchemy()
         return job
@@ -233,7 +240,8 @@ class Handler:
             if error.reason == "timeout":
                 _log_if_fatal(job, "%r exceeded the processing timeout in its last attempt", error)
             return Result(STOPPED, error, job)
-        verdict, step = verdict_of(error), job._step_of(error)
+        verdict = verdict_of(error)
+        step = job._step_of(error)
         if not verdict:
             is_outage = self._is_outage(error)
             if not is_outage and not self._retries(error):

@@ -6,7 +6,9 @@ from typing import TypeAlias
 
 HeaderFields: TypeAlias = tuple[tuple[str, str], ...]
 
-_COUNT_MAX, _BYTES_MAX = 50, 8_192  # Half of the broker's limits on a request's head.
+# Half of the broker's limits on a request's head.
+_COUNT_MAX = 50
+_BYTES_MAX = 8_192
 # These describe the connection or the body, which the library manages.
 _RESERVED = "host|connection|keep-alive|upgrade|expect|te|(accept|transfer)-encoding|content-.*"
 

@@ -58,7 +58,8 @@ class Homes:
 
     def gather(self, call: Callable[[Client], T]) -> list[T]:
         """Calls each home in turn. One that lacks the topic has none of its jobs, so it is left out unless all do."""
-        results, refusals = [], []
+        results = []
+        refusals = []
         for client in self.clients():
             try:
                 results.append(call(client))

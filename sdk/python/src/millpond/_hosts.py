@@ -201,7 +201,8 @@ def _close_caches() -> None:
 
 def _check_before_next_use(connection: Any) -> None:
     """Does what `CONN_HEALTH_CHECKS` does for a request. The check runs on the connection's own thread."""
-    connection.health_check_enabled, connection.health_check_done = True, False
+    connection.health_check_enabled = True
+    connection.health_check_done = False
 
 
 @contextmanager

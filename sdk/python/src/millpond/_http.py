@@ -28,13 +28,18 @@ _UNKNOWN_TO_BROKER = re.compile(r'^there is no such route|" .*is not known(;| he
 _CALLS_MAX = 32
 _SILENCE_S_MIN = 2.5  # A shorter timeout does not show that a member has frozen.
 _ROUTE_RETRY_S = 60.0
-_PAUSE_S_MIN, _PAUSE_S_MAX, _RETRY_AFTER_S_MAX = 0.02, 1.0, 30.0
-_FIRST_WARNING_S, _WARNING_INTERVAL_S = 1.0, 30.0
-_PAGE_BYTES_MAX, _EXCERPT_CHARS_MAX = 8_192, 200
+_PAUSE_S_MIN = 0.02
+_PAUSE_S_MAX = 1.0
+_RETRY_AFTER_S_MAX = 30.0
+_FIRST_WARNING_S = 1.0
+_WARNING_INTERVAL_S = 30.0
+_PAGE_BYTES_MAX = 8_192
+_EXCERPT_CHARS_MAX = 200
 _MARKUP = re.compile(r"<head>.*?</head>|<[^<>]*>", re.IGNORECASE | re.DOTALL)
 _NOT_DONE = (408, 429, 503)
 _MAYBE_DONE = (502, 504)
-_RECOVERING, _DRAINING = 2, 3
+_RECOVERING = 2
+_DRAINING = 3
 
 
 class Response(NamedTuple):
@@ -111,12 +116,15 @@ class Transport:
         """
         now = _clock.now()
         deadline = now + self.config.send_timeout_s if deadline is None else deadline
-        backoff, ambiguous, attempts = Backoff(now), False, 0
+        backoff = Backoff(now)
+        ambiguous = False
+        attempts = 0
         while True:
             if not reserved:
                 now = self._wait_for_turn(deadline if retry else min(deadline, now + timeout_s), ambiguous)
             try:
-                member, attempts = self._members.current, attempts + 1
+                member = self._members.current
+                attempts += 1
                 limit_s = min(timeout_s, max(deadline - now, 1.0))
                 response = self._attempt(member, method, path, body() if callable(body) else body, limit_s, repeatable)
                 _check(response, member.url, expect, retry_proxy=retry_proxy)
@@ -184,7 +192,8 @@ class Transport:
     def _attempt(
         self, member: Member, method: str, path: str, body: bytes | None, timeout_s: float, repeatable: bool
     ) -> Response:
-        token, is_long_poll = self._token, timeout_s > RESPONSE_TIMEOUT_S
+        token = self._token
+        is_long_poll = timeout_s > RESPONSE_TIMEOUT_S
         check = self._members.watch(member, token, is_long_poll=is_long_poll, may_abandon=repeatable)
         patience = Patience(timeout_s, check)
         received = member.exchange(method, path, body, token, patience)
@@ -204,10 +213,12 @@ class Backoff:
     __slots__ = ("_pause_s", "_warn_at")
 
     def __init__(self, started_at: float) -> None:
-        self._pause_s, self._warn_at = _PAUSE_S_MIN, started_at + _FIRST_WARNING_S
+        self._pause_s = _PAUSE_S_MIN
+        self._warn_at = started_at + _FIRST_WARNING_S
 
     def pause_s(self, problem: Unavailable) -> float:
-        pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _PAUSE_S_MAX)
+        pause_s = self._pause_s
+        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
         return max(problem._retry_after_s, random.uniform(pause_s / 2, pause_s))
 
     def warn(self, method: str, path: str, problem: Unavailable) -> None:
@@ -250,7 +261,9 @@ def may_concern_body(error: Refused | Unavailable) -> bool:
 
 def error_of_part(part: dict[str, Any]) -> Refused | Unavailable:
     """Returns the exception for the broker's `status` and `error`, of a request or of its part of a shared one."""
-    status, message, code = part["status"], part["error"]["message"], part["error"]["code"]
+    status = part["status"]
+    message = part["error"]["message"]
+    code = part["error"]["code"]
     if status not in _NOT_DONE + _MAYBE_DONE:
         # A broker that is new enough knows every route and field that the library uses.
         is_too_old = code == MALFORMED and _UNKNOWN_TO_BROKER.search(message)
@@ -265,7 +278,8 @@ def error_of_part(part: dict[str, Any]) -> Refused | Unavailable:
 
 def _check(response: Response, url: str, expect: str | None, *, retry_proxy: bool) -> None:
     """Raises `Refused` or `Unavailable`, unless `response` is a success."""
-    status, fields = response.status, response.parsed if isinstance(response.parsed, dict) else {}
+    status = response.status
+    fields = response.parsed if isinstance(response.parsed, dict) else {}
     if 200 <= status < 300 and (not retry_proxy or (expect in fields if expect else response.parsed is not None)):
         return
     match fields:

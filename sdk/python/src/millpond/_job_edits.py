@@ -30,7 +30,8 @@ _CANNOT_ERASE = 47
 def edit_job(home: Client, path: str, offset: int, edit: Fields) -> str:
     """Edits a job of the subscription at `path`, or its dead letter. Returns a result as the broker's edits do."""
     if (action := edit["action"]) not in ("redrive", "purge"):
-        url, body = f"{path}/messages/edit", to_json(edit | {"offsets": [offset]})
+        url = f"{path}/messages/edit"
+        body = to_json(edit | {"offsets": [offset]})
         response = home.transport.request("POST", url, body, expect="results", repeatable=action == "cancel")
         return str(response.json()["results"][0]["result"])
 
@@ -62,19 +63,23 @@ def redrive(home: Client, path: str, selection: Fields) -> tuple[int, int]:
 
 def purge(home: Client, path: str, offsets: list[int]) -> int:
     _warn_of_unseen(home, path, offsets)
-    url, body = f"{path}/dead/purge", to_json({"offsets": offsets})
+    url = f"{path}/dead/purge"
+    body = to_json({"offsets": offsets})
     return int(home.transport.request("POST", url, body, expect="purged", repeatable=False).json()["purged"])
 
 
 def _warn_of_unseen(home: Client, path: str, offsets: list[int]) -> None:
     """Warns if the hook `on_dead` has yet to get some of these dead letters. A token may not let it find out."""
     *_, topic, _, name = map(unquote, path.split("/"))
-    hook, chosen, unseen = subscription_path(f"{topic}.{name}.dead", DEAD_HOOK), set(offsets), 0
+    hook = subscription_path(f"{topic}.{name}.dead", DEAD_HOOK)
+    chosen = set(offsets)
+    unseen = 0
     start = min(chosen)
     with suppress(Error):
         while start is not None and start <= max(chosen):
             page = home.transport.request("GET", f"{hook}/messages?from={start}&limit={len(chosen)}").json()
-            start, unseen = page["next"], unseen + sum(one["offset"] in chosen for one in page["messages"])
+            start = page["next"]
+            unseen += sum(one["offset"] in chosen for one in page["messages"])
     if unseen:
         remedy = "remove dead jobs only after a worker has run the hook"
         log.warning("%s: on_dead has not seen %d of the dead jobs that are being removed; %s", topic, unseen, remedy)
@@ -82,11 +87,14 @@ def _warn_of_unseen(home: Client, path: str, offsets: list[int]) -> None:
 
 def erase(home: Client, path: str, conditions: Fields, limit: int) -> int:
     """Removes finished jobs from the history, and returns their number."""
-    url, removed, start = f"{path}/finished/purge", 0, 0
+    url = f"{path}/finished/purge"
+    removed = 0
+    start = 0
     while start is not None and removed < limit:
         body = to_json({**conditions, "limit": limit - removed, "from": start})
         step = home.transport.request("POST", url, body, expect="purged", repeatable=False).json()
-        removed, start = removed + step["purged"], step["next"]
+        removed += step["purged"]
+        start = step["next"]
     return removed
 
 

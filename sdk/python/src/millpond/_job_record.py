@@ -51,7 +51,8 @@ def record_of(row: Fields, summary: Fields, queue: str, cluster: str, codec: Cod
 
 
 def content_of(message: Fields, codec: Codec[Any] | None) -> Fields:
-    content, data = Content(message), None
+    content = Content(message)
+    data = None
     # One job of an older deployment must not break a listing.
     with suppress(Exception):
         payload = content.payload or (b"{}" if content.task else b"")

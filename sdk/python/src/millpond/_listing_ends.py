@@ -25,7 +25,8 @@ def present_messages(transport: Transport, topic: str, rows: Iterable[Fields]) -
 
 def present_dead_letters(transport: Transport, subscription_path: str, query: str) -> Iterator[Fields]:
     """Goes by time, because the token need not cover the dead-letter topic. The broker's timestamps sort as text."""
-    start, ties = None, 0
+    start = None
+    ties = 0
     for row in list_all(transport, f"{subscription_path}/dead", query):
         if start is None:
             start = _ask(transport, f"{subscription_path}/activity", "now")

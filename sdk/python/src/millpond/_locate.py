@@ -74,7 +74,8 @@ def search_id(
     homes: Sequence[Client], candidates: Sequence[Client], has_job: HasJob, options: Fields
 ) -> Steps[Client | None]:
     """Is `locate_id` as steps."""
-    stop, calls = threading.Event(), dict[Client, Future[bool]]()
+    stop = threading.Event()
+    calls = dict[Client, Future[bool]]()
     deadline = options.get("deadline") or now() + homes[0].config.send_timeout_s
 
     def ask(clients: Sequence[Client], limits: Fields) -> None:
@@ -86,7 +87,8 @@ def search_id(
         head_start_end = now() + _HEAD_START_S
         if found := (yield from _first_hit(calls, homes, lambda _: head_start_end)):
             return found
-        others, others_end = [one for one in candidates if one not in homes], now() + _OTHERS_TIMEOUT_S
+        others = [one for one in candidates if one not in homes]
+        others_end = now() + _OTHERS_TIMEOUT_S
         ask(others, {"deadline": None, "timeout_s": _OTHERS_TIMEOUT_S, "retry": False})
         for awaited, until in ((homes, deadline + _OVERRUN_S), (others, others_end)):
             if found := (yield from _first_hit(calls, awaited, partial(_extended, until))):

@@ -28,7 +28,8 @@ class _Factory:
         self._inner = inner
 
     def __call__(self, *args: Any, **kwargs: Any) -> logging.LogRecord:
-        record, job = self._inner(*args, **kwargs), running_job.get()
+        record = self._inner(*args, **kwargs)
+        job = running_job.get()
         # Another library's factory may lie between two of these.
         if hasattr(record, "millpond_job_id"):
             return record

@@ -26,8 +26,10 @@ _UPLOAD_BYTES_PER_S = 256 << 10
 _IDLE_CONNECTIONS_MAX = 64
 _IDLE_S_MAX = 50.0  # The broker closes a connection after 75 s, and many proxies after 60 s.
 _LEAVE_INTERVAL_S = 60.0  # The other members may all be out of reach.
-_PROBE_TIMEOUT_S, _SECOND_PROBE_TIMEOUT_S = 1.0, 0.5
-_QUIET_S, _LONG_POLL_QUIET_S = 1.0, 2.0
+_PROBE_TIMEOUT_S = 1.0
+_SECOND_PROBE_TIMEOUT_S = 0.5
+_QUIET_S = 1.0
+_LONG_POLL_QUIET_S = 2.0
 _AVOID_S = 10.0
 _TLS_BROKEN = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)  # The connection ended in the handshake.
 
@@ -51,7 +53,8 @@ class Member:
         self._host = host_header(endpoint)
         self._headers = config.request_headers()
         self._header_lines = "".join(f"{name}: {value}\r\n" for name, value in self._headers.items())
-        self._ca_file, self._ca_variable = config.ca_file(), variable(config.cluster, "CA")
+        self._ca_file = config.ca_file()
+        self._ca_variable = variable(config.cluster, "CA")
         self._ca_text = config.ca_text() if endpoint.is_tls else None
         self._tls = self._load_tls() if endpoint.is_tls else None
 
@@ -85,7 +88,8 @@ class Member:
         self.close()
 
     def _send(self, method: str, body: bytes | None, patience: Patience, request: bytes) -> Received:
-        (timeout_s, check), generation = patience, self._generation
+        timeout_s, check = patience
+        generation = self._generation
         connection = self._reuse() or self._connect(Patience(min(timeout_s, _CONNECT_TIMEOUT_S), check))
         try:
             # The buffers of the kernel and of proxies hide an upload's progress.
@@ -224,7 +228,8 @@ class Members:
 
     def _others(self, member: Member) -> list[Member]:
         """Returns the members that follow `member`, with those last that were recently silent."""
-        index, recently = self.all.index(member), now() - _AVOID_S
+        index = self.all.index(member)
+        recently = now() - _AVOID_S
         return sorted(self.all[index + 1 :] + self.all[:index], key=lambda other: other.found_silent_at > recently)
 
 

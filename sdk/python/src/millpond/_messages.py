@@ -58,7 +58,8 @@ def new_idempotency_key() -> str:
     It begins with the time, so the broker stores new keys side by side, and a send takes no longer when it remembers
     millions of them.
     """
-    ms, random = time.time_ns() // 1_000_000 % (1 << 48), os.urandom(10).hex()
+    ms = time.time_ns() // 1_000_000 % (1 << 48)
+    random = os.urandom(10).hex()
     variant = "89ab"[int(random[3], 16) % 4]
     return f"{ms >> 16:08x}-{ms & 0xFFFF:04x}-7{random[:3]}-{variant}{random[4:7]}-{random[7:19]}"
 
@@ -197,7 +198,8 @@ def listed_parts(after: Iterable[Message[Any]]) -> list[Message[Any]]:
     """
     if isinstance(after, str | bytes) or not isinstance(after, Iterable):
         raise TypeError(f"after takes a list, such as [task.message(1)], not one {type(after).__name__}")
-    parts, keys = [], set[str]()
+    parts = []
+    keys = set[str]()
     for part in after:
         if isinstance(part, Message) and isinstance(key := part.options.get("part_key"), str):
             if key in keys:

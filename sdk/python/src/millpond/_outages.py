@@ -90,7 +90,8 @@ def _with_causes(
 
     HTTP clients wrap the system's errors in their own. A suppressed context counts, as httpcore raises `from None`.
     """
-    pending, seen = deque([error]), set[int]()
+    pending = deque([error])
+    seen = set[int]()
     while pending and len(seen) < _CAUSES_MAX:
         one = pending.popleft()
         if id(one) in seen or isinstance(one, Verdict) or is_left_out(one):

@@ -69,7 +69,8 @@ class _Rows(NamedTuple):
 
 class Outbox:
     def __init__(self, table: str) -> None:
-        self._table, quoted = table, _quoted(table)
+        self._table = table
+        quoted = _quoted(table)
         # These drivers look for their placeholders even within quotes.
         self._for_cursor = _INSERT.format(table=quoted.replace("%", "%%"), rows="%s")
         self._for_asyncpg = _INSERT.format(table=quoted, rows="$1")
@@ -129,7 +130,8 @@ class Outbox:
 
     @cached_property
     def _mapped_class(self) -> type:
-        row, table = type("OutboxRow", (), {}), self._sqlalchemy_table
+        row = type("OutboxRow", (), {})
+        table = self._sqlalchemy_table
         sys.modules["sqlalchemy.orm"].registry().map_imperatively(row, table, primary_key=[table.c.idempotency_key])
         return row
 
@@ -208,7 +210,9 @@ def _quoted(table: str) -> str:
 
 
 def _rows(topic: str, messages: Iterable[Fields]) -> _Rows:
-    rows, size, is_ordered = [], 0, False
+    rows = []
+    size = 0
+    is_ordered = False
     for fields in messages:
         rows.append(json.dumps({"topic": fields.get("topic", topic), **_row(fields)}))
         is_ordered = is_ordered or bool(read_bytes(fields, "key") or coalesce_headers(fields))

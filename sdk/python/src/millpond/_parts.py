@@ -44,7 +44,8 @@ class Part:
 
         The value has the task's return type if the application declares the task, and otherwise is plain JSON.
         """
-        label, result = f"the part {self.id}", self._fields.get("result")
+        label = f"the part {self.id}"
+        result = self._fields.get("result")
         if self.state == "dead":
             raise JobFailed(f"{label} is dead: {self.error or 'it has no error'}", self._status())
         if self.state == "removed":

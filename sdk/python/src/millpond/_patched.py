@@ -46,7 +46,8 @@ def exchange_patched(
     send: Callable[[bytes], Received],
 ) -> Received:
     """`send` takes the bytes of a request to the broker."""
-    host, port = endpoint.host, endpoint.port
+    host = endpoint.host
+    port = endpoint.port
     connection = (
         http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
         if tls

@@ -27,7 +27,9 @@ from ._errors import UNKNOWN_TOPIC, Refused, Unavailable
 from ._http import RESPONSE_TIMEOUT_S, Backoff, SharedRoute, Transport, error_of_part, topic_path
 from ._messages import Fields, Sent, read_bytes
 
-_CALLERS_MAX, _OVERLAPS_MAX, _THREADS_MAX = 4, 8, 12
+_CALLERS_MAX = 4
+_OVERLAPS_MAX = 8
+_THREADS_MAX = 12
 # If a send can be this quick, a shared request saves more CPU time than the wait for it costs.
 _FAST_SEND_S = 0.002
 _ORDERING_FIELDS = frozenset(["key", "key_base64", "coalesce_key"])
@@ -37,7 +39,8 @@ _BODY_BYTES_MAX = 16 << 20
 _SHARED_BYTES_MAX = 512 << 10  # Many proxies refuse 1 MiB.
 _PART_VALUES = 3
 # With `fail_fast`, a timeout shortens the later ones, until a send succeeds or none has failed for a while.
-_QUICK_TIMEOUT_S, _OUTAGE_MEMORY_S = 0.05, 60.0
+_QUICK_TIMEOUT_S = 0.05
+_OUTAGE_MEMORY_S = 60.0
 
 
 class _Backlog:
@@ -102,7 +105,8 @@ class Publisher:
 
     def submit(self, topic: TopicSpec, messages: list[Outgoing]) -> None:
         """Queues `messages` and starts their send timeout. Cancelling a result withdraws a message that still waits."""
-        deadline, declarer = now() + self.timeout_s(topic), self._declarer(topic)
+        deadline = now() + self.timeout_s(topic)
+        declarer = self._declarer(topic)
         for message in messages:
             message.deadline = deadline
         with self._lock:
@@ -110,7 +114,8 @@ class Publisher:
                 self._crew.wake()
             if self._callers.get(backlog) == threading.get_ident():
                 backlog.due_at = 0.0  # A signal handler has interrupted this thread's attempt.
-            self._backlogs[topic.name], backlog.declarer = backlog, declarer or backlog.declarer
+            self._backlogs[topic.name] = backlog
+            backlog.declarer = declarer or backlog.declarer
             backlog.queue.extend(messages)
 
     def send(self, topic: TopicSpec, message: Outgoing) -> None:
@@ -119,8 +124,10 @@ class Publisher:
             return self._send_beside(topic, message)
         if topic.name in self._backlogs or len(self._callers) >= _CALLERS_MAX:
             return self.submit(topic, [message])
-        backlog, time = _Backlog(topic, self._declarer(topic)), now()
-        part, message.deadline = _Part(backlog, [message]), time + self.timeout_s(topic)
+        backlog = _Backlog(topic, self._declarer(topic))
+        time = now()
+        part = _Part(backlog, [message])
+        message.deadline = time + self.timeout_s(topic)
         # A signal handler may suspend this thread and wait for other senders, so they must not wait for ever. They
         # have no order relative to a send that has not returned.
         backlog.due_at = held_until = min(message.deadline, time + RESPONSE_TIMEOUT_S)
@@ -191,7 +198,8 @@ class Publisher:
                         self._crew.wake()
 
     def _due_at(self) -> float:
-        due_at, time = math.inf, now()
+        due_at = math.inf
+        time = now()
         for backlog in self._backlogs.values():
             if backlog.due_at < due_at and not backlog.is_busy and (backlog.started or backlog.queue):
                 due_at = backlog.due_at
@@ -202,7 +210,11 @@ class Publisher:
     def _claim(self) -> Work | None:
         """Takes the batch of the topic that has waited longest, and of the next ones that can share its request."""
         parts: list[_Part] = []
-        time, may_share, count, size, values = now(), self._shared.is_usable, 0, 0, 0
+        time = now()
+        may_share = self._shared.is_usable
+        count = 0
+        size = 0
+        values = 0
         for backlog in self._backlogs.values():
             if backlog.is_busy or backlog.due_at > time or not (backlog.started or backlog.queue):
                 continue
@@ -299,14 +311,18 @@ class Publisher:
 
     def _retry_later(self, parts: list[_Part], error: Unavailable) -> None:
         """Starts the pause before the next attempt, and fails the messages whose time is up."""
-        time, is_full, first = now(), error.status == 429, parts[0].backlog
+        time = now()
+        is_full = error.status == 429
+        first = parts[0].backlog
         backoff = first.backoff or Backoff(time)
         backoff.warn("POST", f"{topic_path(first.topic.name)}/messages/batch", error)
-        due_at, expired = time + backoff.pause_s(error), []
+        due_at = time + backoff.pause_s(error)
+        expired = []
         with self._lock:
             for backlog, batch in parts:
                 deadline = min(message.deadline for message in batch)
-                backlog.backoff, backlog.due_at = backoff, min(due_at, deadline)
+                backlog.backoff = backoff
+                backlog.due_at = min(due_at, deadline)
                 if deadline <= time:
                     self._outages[backlog.topic.name if is_full else None] = time
                     expired += [message for message in batch if message.deadline <= time] + backlog.remove_expired(time)
@@ -319,7 +335,8 @@ class Publisher:
             message.fail(error)
 
     def _post_creating_topic(self, backlog: _Backlog, batch: list[Outgoing], deadline: float) -> list[Fields]:
-        topic, declarer = self._declared.merged(backlog.topic), backlog.declarer
+        topic = self._declared.merged(backlog.topic)
+        declarer = backlog.declarer
         # This precedes the publish, because a changed limit may be what lets it through.
         if declarer and self._must_declare(backlog):
             timeout_s = min(deadline - now(), _DECLARE_TIMEOUT_S)
@@ -348,7 +365,8 @@ class Publisher:
         return declarer
 
     def _post(self, topic: TopicSpec, batch: list[Outgoing], deadline: float) -> list[Fields]:
-        path, body = f"{topic_path(topic.name)}/messages", as_json(batch)
+        path = f"{topic_path(topic.name)}/messages"
+        body = as_json(batch)
         post = partial(self._transport.request, "POST", deadline=deadline, retry=False, reserved=True)
         try:
             if len(body) > _BODY_BYTES_MAX and (query := as_query(batch[0].fields)):

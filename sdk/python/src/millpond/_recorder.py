@@ -75,7 +75,9 @@ class Recorder:
     def __init__(self, *, eager: App | None = None, raise_errors: bool = True, on_dead: bool = False) -> None:
         if not isinstance(eager, App | None):
             raise TypeError("eager takes the application whose tasks run, as in Recorder(eager=app)")
-        self._eager, self._raises_errors, self._runs_dead_hooks = eager, raise_errors, on_dead
+        self._eager = eager
+        self._raises_errors = raise_errors
+        self._runs_dead_hooks = on_dead
         self._eager_runs = 0
         self._warned: set[tuple[str, str]] = set()
         self._schedules: dict[str, Fields] = {}
@@ -203,9 +205,11 @@ class Recorder:
         if follow_up and self._groups.has_key(follow_up, fields.get("part_key")):
             _skip(fields, codecs)
             return None
-        message, codec = _as_taken(fields), next(codecs)
+        message = _as_taken(fields)
+        codec = next(codecs)
         after = message.pop("after", None)
-        content, coalesce_key = Content(message), fields.get("coalesce_key")
+        content = Content(message)
+        coalesce_key = fields.get("coalesce_key")
         recorded = Recorded(
             topic=topic,
             task=content.task,
@@ -413,7 +417,8 @@ class _Jobs:
         return None
 
     def settle(self, handler: Handler, message: Fields, result: Result, run: RunCoroutine) -> None:
-        spec, (outcome, error, job) = handler.spec, result
+        spec = handler.spec
+        outcome, error, job = result
         if isinstance(handler, DeadHandler):
             # A test expects the job's error, and would overlook that of its hook.
             if error and self._recorder._raises_errors:
@@ -431,9 +436,11 @@ class _Jobs:
                 self._error = self._error or error
             text = in_step(summarize(error), job._step_of(error) if job else None) if error else None
             return self._note_death(spec, message, outcome.fields, text, failures=1)
-        returned, result_error = outcome.fields.get("result"), outcome.fields.get("result_error")
+        returned = outcome.fields.get("result")
+        result_error = outcome.fields.get("result_error")
         self._runs.append(Run(spec.topic.name, spec.name, message["offset"], 1, "ack", None, job.task, returned))
-        groups, codecs = self._recorder._groups, (one._codec for one in job._sends().destinations())
+        groups = self._recorder._groups
+        codecs = (one._codec for one in job._sends().destinations())
         # The parts that it adds must count before its own success does.
         for fields in sends:
             follow_up = groups.follow_up_of(message["id"]) if fields.pop("join", False) else None

@@ -51,7 +51,8 @@ def without_reports(fields: Fields) -> Fields:
 
 
 def _depth(value: Any) -> int:
-    depth, level = 0, [value]
+    depth = 0
+    level = [value]
     while containers := [one for one in level if isinstance(one, list | dict)]:
         depth += 1
         level = [item for one in containers for item in (one.values() if isinstance(one, dict) else one)]

@@ -171,7 +171,8 @@ class SavedValues:
 
     def step_of(self, error: BaseException) -> str | None:
         """Returns the innermost step that `error` has left, or else one of its causes or members."""
-        pending, failures = deque([error]), list(self._failures)
+        pending = deque([error])
+        failures = list(self._failures)
         for _ in range(_CAUSES_MAX):
             if not pending:
                 break
@@ -246,7 +247,8 @@ class SavedValues:
 
     @contextmanager
     def _inside(self, step: StepCall) -> Iterator[None]:
-        store, outer = self._checked_store(), _running_step.get()
+        store = self._checked_store()
+        outer = _running_step.get()
         with self._lock:
             self._running.append(step)
             store.note_step(step.name)
@@ -320,7 +322,8 @@ class SavedValues:
 
     def _begin_save(self, entry: Fields, step: StepCall | None) -> tuple[list[Fields], Future[Refusal | None]]:
         """Stores the value together with the sends whose calls a run that resumes from it may skip."""
-        store, size = self._checked_store(), len(to_json(entry["value"]))
+        store = self._checked_store()
+        size = len(to_json(entry["value"]))
         with self._lock:
             self._check_room(entry["name"], size)
             self._sizes[entry["name"]] = size

@@ -25,7 +25,8 @@ class Signal:
     def set(self, reason: SignalReason, *, cancelled: bool = False) -> None:
         with _signalled:
             if not self.reason:
-                self.cancelled, self.reason = cancelled, reason
+                self.cancelled = cancelled
+                self.reason = reason
             _signalled.notify_all()
 
     def is_set(self) -> bool:

@@ -115,7 +115,8 @@ class JobStatus:
 
     @classmethod
     def _of(cls, summary: Fields) -> Self:
-        due, finished_at = summary.get("due"), summary.get("finished_at")
+        due = summary.get("due")
+        finished_at = summary.get("finished_at")
         return cls(
             state=summary["state"],
             finished=summary["finished"],

@@ -27,7 +27,9 @@ def block(steps: Steps[T]) -> T:
 
 
 async def suspend(steps: Steps[T]) -> T:
-    loop, woken, watched = asyncio.get_running_loop(), asyncio.Event(), None
+    loop = asyncio.get_running_loop()
+    woken = asyncio.Event()
+    watched = None
 
     def wake(future: Future[Any]) -> None:
         with suppress(RuntimeError):  # The loop may have been closed.

@@ -234,7 +234,8 @@ class Topic(Generic[T]):
                 return 0
         rate = f"{rate}/s" if isinstance(rate, int | float) else rate
         options |= {name: value for name, value in (("limit", limit), ("rate", rate)) if value is not None}
-        path, home = f"{subscription_path(self.name, subscription)}/dead/redrive", self._homes.choose(cluster)
+        path = f"{subscription_path(self.name, subscription)}/dead/redrive"
+        home = self._homes.choose(cluster)
         return int(home.transport.request("POST", path, to_json(options), repeatable=False).json()["total"])
 
     def _prepare(self, data: T, options: SendOptions) -> tuple[TopicSpec, Fields]:

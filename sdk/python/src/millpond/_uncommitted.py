@@ -42,7 +42,8 @@ class StepWrites:
 @contextmanager
 def recording_writes(*, is_test: bool) -> Iterator[StepWrites]:
     watch_sqlalchemy()
-    outer, writes = _step_writes.get(), StepWrites(is_test=is_test)
+    outer = _step_writes.get()
+    writes = StepWrites(is_test=is_test)
     _step_writes.set(writes)
     try:
         yield writes

@@ -36,7 +36,8 @@ class ValueForms:
     def encode(self, name: str, value: object, codec: Codec[Fields]) -> Any:
         """Returns plain JSON, or raises `ValueError` with a reason that suits a step."""
         if _has_handle(value):
-            value, codec = self._without_handles(value), _UNTYPED
+            value = self._without_handles(value)
+            codec = _UNTYPED
         try:
             return _well_formed(_plain(value, codec))
         except (TypeError, ValueError) as error:
@@ -127,7 +128,8 @@ def _json_form(value: object) -> Any:
 
 
 def _has_handle(value: object) -> bool:
-    pending, seen = [value], set[int]()
+    pending = [value]
+    seen = set[int]()
     while pending:
         if isinstance(one := pending.pop(), Sent):
             return True

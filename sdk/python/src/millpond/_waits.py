@@ -30,7 +30,8 @@ _JOBS_MAX = 1_000
 _LONG_POLL_S = 20.0  # Many proxies end a request after 30 s.
 _SHORT_POLL_S = 0.1
 _TURN_S = 0.005
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
+_PAUSE_S_MIN = 0.05
+_PAUSE_S_MAX = 1.0
 
 
 def is_over(query: Fields, summary: Fields) -> bool:
@@ -54,12 +55,14 @@ class Wait:
 
     def follow(self, id: str | None) -> None:
         """Notes a response. It keeps to an ID, because a key may pass to a newer job as soon as its own is finished."""
-        self.problem, self.is_missing = None, id is None and "id" not in self.query
+        self.problem = None
+        self.is_missing = id is None and "id" not in self.query
         if id is not None:
             self.query = {name: value for name, value in self.query.items() if name != "idempotency_key"} | {"id": id}
 
     def next_pause_s(self) -> float:
-        pause_s, self.pause_s = self.pause_s, min(2 * self.pause_s, _PAUSE_S_MAX)
+        pause_s = self.pause_s
+        self.pause_s = min(2 * self.pause_s, _PAUSE_S_MAX)
         return pause_s
 
 
@@ -108,7 +111,8 @@ class Waits:
         return min((queue[0][0] for queue in (self._looks, self._waits) if queue), default=math.inf)
 
     def _claim(self) -> Work | None:
-        time, may_share = now(), self._shared.is_usable
+        time = now()
+        may_share = self._shared.is_usable
         queue = self._looks if self._looks and self._looks[0][0] <= time else self._waits
         poll = _Poll([])
         while queue and queue[0][0] <= time and len(poll.waits) < (_JOBS_MAX if may_share else 1):
@@ -141,7 +145,8 @@ class Waits:
         others = [other for other in self._polls if other.name and other.wait_s and not other.is_replaced]
         other = min(others, key=lambda other: len(other.waits), default=None)
         if other and len(poll.waits) + len(other.waits) <= _JOBS_MAX:
-            poll.name, other.is_replaced = other.name, True
+            poll.name = other.name
+            other.is_replaced = True
             poll.waits += [wait for wait in other.waits if not wait.summary.done()]
 
     def _run(self, poll: _Poll, sequence: int) -> None:
@@ -167,7 +172,8 @@ class Waits:
 
     def _ask_for_one(self, poll: _Poll) -> float:
         """Returns the pause before the next request."""
-        [wait], timeout_s = poll.waits, poll.wait_s + RESPONSE_TIMEOUT_S
+        [wait] = poll.waits
+        timeout_s = poll.wait_s + RESPONSE_TIMEOUT_S
         query = wait.query | ({"wait": f"{math.ceil(poll.wait_s * 1000)}ms"} if poll.wait_s else {})
         path = f"{_PATH}?{urlencode(query)}"
         response = self._transport.request(

@@ -58,7 +58,8 @@ class Broker:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             if not self._binary and (url := os.environ.get("MILLPOND_TEST_API")):
-                self.url, self.token = url, os.environ.get("MILLPOND_TEST_TOKEN")
+                self.url = url
+                self.token = os.environ.get("MILLPOND_TEST_TOKEN")
             else:
                 self.url = _start(self._binary or _find_binary(), stack)
             stack.callback(setattr, Client, "redirect", Client.redirect)
@@ -140,7 +141,8 @@ class _Drain:
         return Refusal("fails_attempt", problem["message"]) if is_temporary(problem) else refusal_of_save(problem)
 
     def settle(self, handler: Handler, message: Fields, result: Result, run: RunCoroutine) -> None:
-        spec, (outcome, error, job) = handler.spec, result
+        spec = handler.spec
+        outcome, error, job = result
         if outcome == STOPPED:
             # A save has found that the lease is lost.
             self._post(spec, message, GIVE_BACK)
@@ -153,7 +155,9 @@ class _Drain:
             settlement = within_limits(message, settlement)
             name = name_for_hooks(message, settlement.fields["outcome"], self._post(spec, message, settlement))
         task = Content(message).task if handler.is_task else None
-        offset, attempt, returned = message["offset"], message["attempt"], outcome.fields.get("result")
+        offset = message["offset"]
+        attempt = message["attempt"]
+        returned = outcome.fields.get("result")
         self.runs.append(Run(spec.topic.name, spec.name, offset, attempt, name, error, task, returned))
         if job:
             self._lifecycle.call_settled(job, name, error, run)
@@ -161,7 +165,8 @@ class _Drain:
     def _take(self, spec: SubscriptionSpec) -> list[Fields]:
         request = {"count": 1, "consumer": _CONSUMER}
         if queue := self._queues.get(spec.path):
-            is_changed, queue.spec = queue.spec != spec, spec
+            is_changed = queue.spec != spec
+            queue.spec = spec
             if is_changed or now() >= self._registrar.due_at:
                 self._registrar.send()
             if queue.is_applied:
@@ -190,7 +195,8 @@ def _find_binary() -> str:
 def _start(binary: str | os.PathLike[str], stack: ExitStack) -> str:
     """Starts a broker that `stack` stops, and returns its URL."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="millpond-")))
-    config, log = directory / "millpond.toml", directory / "broker.log"
+    config = directory / "millpond.toml"
+    log = directory / "broker.log"
     config.write_text(_CONFIG)
     command = [os.fspath(binary), "serve", "--config", str(config), "--data", str(directory / "data")]
     command += [

@@ -83,7 +83,8 @@ export class Endpoint implements Carrier, SocketOwner {
   }
 
   dial(onread: net.OnReadOpts | undefined, onReady: () => void, timeoutMs: number): net.Socket {
-    const [host, secureContext] = [this.#url.hostname.replace(/^\[|\]$/g, ""), this.#secureContext];
+    const host = this.#url.hostname.replace(/^\[|\]$/g, "");
+    const secureContext = this.#secureContext;
     const port = Number(this.#url.port || (secureContext ? 443 : 80));
     const options = { host, port, onread, ...this.#addresses.options(timeoutMs) };
     if (!secureContext) return this.#addresses.watch(net.connect(options, onReady));

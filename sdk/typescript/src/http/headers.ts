@@ -4,8 +4,9 @@ import { VERSION } from "../version.js";
 
 export type HeaderFields = Readonly<Record<string, string>>;
 
-/** Half of the broker's limits on a request's head. */
-const [COUNT_MAX, BYTES_MAX] = [50, 8192];
+// Half of the broker's limits on a request's head.
+const COUNT_MAX = 50;
+const BYTES_MAX = 8192;
 /** These describe the connection or the body, which the library manages. */
 const RESERVED = /^(host|connection|keep-alive|upgrade|expect|te|(accept|transfer)-encoding|content-.*)$/;
 

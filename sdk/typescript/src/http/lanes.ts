@@ -109,7 +109,8 @@ export class Lanes {
 
   /** A request waits for as long as those before it get responses. */
   #enqueue(pending: Pending): void {
-    const [lane, { timeoutMs }] = [this.#lanes[pending.request.lane], pending.request];
+    const lane = this.#lanes[pending.request.lane];
+    const { timeoutMs } = pending.request;
     const check = (responses?: number) => {
       if (responses !== lane.responses) pending.timer = setTimeout(check, timeoutMs, lane.responses);
       else fail(pending, new Error(`all ${lane.busy} connections were busy for ${Math.round(timeoutMs)} ms`));

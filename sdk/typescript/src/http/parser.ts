@@ -18,7 +18,8 @@ const TRAILER = new RegExp(`^(?!content-length:|transfer-encoding:)${TOKEN}:${TE
 const CHUNK_SIZE = new RegExp(`^[0-9a-f]+(?:;${TOKEN}(?:=(?:${TOKEN}|${QUOTED}))?)*$`, "i");
 const USED_NAMES = `content-length|content-type|transfer-encoding|connection|keep-alive|link|location|${SLOW_MEMBER_HEADER}`;
 const USED_FIELDS = new RegExp(String.raw`\n(${USED_NAMES}):[\t ]*(.*[^\t \r\n])?`, "gi");
-const [LINE_END, HEAD_END] = [Buffer.from("\r\n"), Buffer.from("\r\n\r\n")];
+const LINE_END = Buffer.from("\r\n");
+const HEAD_END = Buffer.from("\r\n\r\n");
 const NOTHING: Buffer = Buffer.alloc(0);
 
 type State = "head" | "sized" | "until_close" | "chunk_size" | "chunk" | "chunk_end" | "trailer" | "done";
@@ -122,7 +123,8 @@ export class ResponseParser {
     if (status === 204 || status === 304) return "done";
     if (encoding !== undefined) return "chunk_size";
     if (length === undefined) {
-      [this.#missingBytes, this.keepMs] = [Infinity, 0];
+      this.#missingBytes = Infinity;
+      this.keepMs = 0;
       return "until_close";
     }
     this.#missingBytes = checkedSize(Number(length));

@@ -51,7 +51,8 @@ export class PatchedClient {
   }
 
   start(path: string, { request, end }: Exchange): Started {
-    const [{ method, body, timeoutMs, watch }, { hostname, port }] = [request, urlToHttpOptions(this.#url)];
+    const { method, body, timeoutMs, watch } = request;
+    const { hostname, port } = urlToHttpOptions(this.#url);
     if (this.#idle.some((socket) => msSince(this.#uses.get(socket) ?? moment()) >= IDLE_MS)) this.closeIdle();
     const agent = (this.#agent ??= new this.#module.Agent({ keepAlive: true, timeout: IDLE_MS }));
     const headers = { ...headersOf(request, this.#headers), "content-length": String(Buffer.byteLength(body ?? "")) };
@@ -91,7 +92,9 @@ function read(response: http.IncomingMessage, watch: Watch | undefined): Promise
       else response.destroy(new Error(`the response has a body of more than ${BODY_BYTES_MAX} bytes`));
     });
     response.on("end", () => {
-      const [text, contentType, link] = [Buffer.concat(chunks).toString(), headers["content-type"], headers.link];
+      const text = Buffer.concat(chunks).toString();
+      const contentType = headers["content-type"];
+      const link = headers.link;
       resolve({
         status,
         text,

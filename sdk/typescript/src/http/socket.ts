@@ -98,8 +98,10 @@ export class KeptSocket {
   /** Closes the connection, and ends its request with `outcome`, unless that has its response. */
   close(outcome?: HttpResponse | Error): void {
     if (this.state === "closed") return;
-    const [exchange, wasConnecting] = [this.#exchange, this.state === "connecting"];
-    [this.#exchange, this.state] = [undefined, "closed"];
+    const exchange = this.#exchange;
+    const wasConnecting = this.state === "connecting";
+    this.#exchange = undefined;
+    this.state = "closed";
     if (exchange) KeptSocket.#busy--;
     this.#socket.destroy();
     this.#owner.onClose(this);
@@ -164,7 +166,8 @@ export class KeptSocket {
 
   #passOn(): void {
     if (this.#isRetired) this.close();
-    const [exchange, response] = [this.#exchange, this.#response];
+    const exchange = this.#exchange;
+    const response = this.#response;
     if (!exchange || !response) return;
     KeptSocket.#busy--;
     this.#exchange = this.#response = undefined;

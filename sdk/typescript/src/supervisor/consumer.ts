@@ -90,8 +90,10 @@ const BLOCKED_TICKS = 2000 / TICK_MS;
 const SHARED_SLOT_MS = 5000;
 /** How long it keeps a slot of a stated concurrency, and at least how long it keeps its lease. */
 const ABORT_TIMEOUT_MS = 30_000;
-/** The times after the drain timeout by which the handlers must have stopped, and the last settlements be made. */
-const [SHUTDOWN_GRACE_MS, FINAL_SETTLE_MS] = [3000, 4400];
+/** The time after the drain timeout by which the handlers must have stopped. */
+const SHUTDOWN_GRACE_MS = 3000;
+/** The time after the drain timeout by which the last settlements must be made. */
+const FINAL_SETTLE_MS = 4400;
 /** With several clusters, a drain waits only this long for one that confirms nothing. */
 const OUTAGE_MS = 5000;
 /** Takes pause while more leases than this many times the slots wait for their settlement. */
@@ -102,8 +104,9 @@ const SPACED_CRASHES = 2;
 const TASKS_QUIET_MS = 5000;
 const REFUSAL_PAUSE_MS = 5000;
 const OUTAGE_PAUSE_MS = 500;
-/** How long the start and the end of a worker wait for the broker to learn of them. */
-const [REGISTER_WAIT_MS, UNREGISTER_WAIT_MS] = [3000, 500];
+// How long the start and the end of a worker wait for the broker to learn of them.
+const REGISTER_WAIT_MS = 3000;
+const UNREGISTER_WAIT_MS = 500;
 
 export class Consumer implements Claimant, Holder, Served {
   readonly id: number;
@@ -255,7 +258,9 @@ export class Consumer implements Claimant, Holder, Served {
 
   /** Fills slots with the messages of a take, and gives back those that cannot run now. */
   accept(taken: Taken, fitting: number, slots: "ordinary" | "reserved"): Dispatch {
-    const [now, firstId, timeoutMs] = [performance.now(), this.#nextId, taken.processing_timeout_ms];
+    const now = performance.now();
+    const firstId = this.#nextId;
+    const timeoutMs = taken.processing_timeout_ms;
     const isQueue = this.#tasks.size > 0;
     const isRegistered = isQueue && this.#link.registration.covers(this);
     const messages: Dispatch["messages"] = [];
@@ -281,7 +286,10 @@ export class Consumer implements Claimant, Holder, Served {
     this.busySlots += messages.length;
     if (slots === "reserved") this.busyReserve += messages.length;
     // If an ordinary slot was free, all the running jobs fit in those.
-    else if (messages.length > 0) [this.busyReserve, this.turnedAt] = [0, now];
+    else if (messages.length > 0) {
+      this.busyReserve = 0;
+      this.turnedAt = now;
+    }
     return { worker: this.id, firstId, timeoutMs, isRegistered, messages };
   }
 

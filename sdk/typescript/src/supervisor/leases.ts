@@ -83,8 +83,9 @@ type Ack = Extract<Settlement, { outcome: "ack" }>;
 export const GIVE_BACK: Settlement = { outcome: "give_back" };
 
 const RENEWALS_PER_LEASE = 3;
-/** Only a renewal shows that a job is cancelled, so they come at this interval, and leave out the jobs just taken. */
-const [RENEWAL_INTERVAL_MS, RENEWAL_AGE_MS_MIN] = [2000, 250];
+// Only a renewal shows that a job is cancelled, so they come at this interval, and leave out the jobs just taken.
+const RENEWAL_INTERVAL_MS = 2000;
+const RENEWAL_AGE_MS_MIN = 250;
 const RENEWAL_RETRY_MS = 100;
 /** With reasons that are escaped throughout, this many settlements still fit the broker's limit of 4 MiB. */
 const SETTLEMENTS_MAX = 500;
@@ -275,7 +276,8 @@ export class Leases {
   #nextBatch(): Queued[] {
     const refused = this.#queue.findIndex(({ refusals }) => refusals > 0);
     const countMax = Math.min(refused < 0 ? this.#queue.length : Math.max(refused, 1), this.#batchMax);
-    let [count, bytes] = [0, 0];
+    let count = 0;
+    let bytes = 0;
     while (count < countMax && bytes < REPORT_BYTES_MAX) bytes += this.#queue[count++]?.reportBytes ?? 0;
     return this.#queue.splice(0, count);
   }

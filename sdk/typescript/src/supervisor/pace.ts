@@ -1,7 +1,8 @@
 // What the recent takes for one group of slots have found out about the broker.
 
-/** The broker is slow once this many takes with settlements in a row have each taken this long. */
-const [SLOW_TAKES_MIN, SLOW_TAKE_MS] = [8, 2];
+// The broker is slow once this many takes with settlements in a row have each taken this long.
+const SLOW_TAKES_MIN = 8;
+const SLOW_TAKE_MS = 2;
 
 export class Pace {
   /** The last take got all that it asked for. */

@@ -6,8 +6,9 @@
 
 import { busyOf, type Claimant, type Room, roomOf, sharedSlots } from "./budget.js";
 
-/** A reservation lasts twice as long as the cluster's previous one was needed, within these limits. */
-const [RESERVATION_MS_MIN, RESERVATION_MS_MAX] = [500, 5000];
+// A reservation lasts twice as long as the cluster's previous one was needed, within these limits.
+const RESERVATION_MS_MIN = 500;
+const RESERVATION_MS_MAX = 5000;
 
 /** The handlers of a client that are on one cluster. */
 export class Share<T extends Claimant> {
@@ -56,9 +57,11 @@ export class Share<T extends Claimant> {
 
   /** Begins a take of a cluster with a backlog. */
   reserve(count: number): void {
-    [this.#reserved, this.#reservedAt] = [count, performance.now()];
+    this.#reserved = count;
+    this.#reservedAt = performance.now();
     this.#expiry = setTimeout(() => {
-      [this.#reserved, this.hasBacklog] = [0, false];
+      this.#reserved = 0;
+      this.hasBacklog = false;
       // The cluster may only be slow, and would then never get a slot.
       this.#reservationMs = Math.min(2 * this.#reservationMs, RESERVATION_MS_MAX);
       this.#onExpiry();
@@ -76,7 +79,8 @@ export class Share<T extends Claimant> {
       this.#reservationMs = Math.min(Math.max(2 * neededMs, RESERVATION_MS_MIN), RESERVATION_MS_MAX);
     }
     clearTimeout(this.#expiry);
-    [this.#reserved, this.hasBacklog] = [0, isFull || taken > Math.max(fitting, 0)];
+    this.#reserved = 0;
+    this.hasBacklog = isFull || taken > Math.max(fitting, 0);
     return fitting;
   }
 

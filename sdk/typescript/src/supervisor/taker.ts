@@ -81,8 +81,9 @@ const WAIT_STEP_MS = 1000;
 const ROTATION_WAIT_MS = 200;
 /** With several clusters, messages wait this long for a slot, or a third of their lease, which is not yet renewed. */
 const HOLD_MS = 5000;
-/** With several clusters, a stopping worker waits only this long for a take, and then for its cancellation. */
-const [STOP_WAIT_MS, STOP_CANCEL_MS] = [1000, 500];
+// With several clusters, a stopping worker waits only this long for a take, and then for its cancellation.
+const STOP_WAIT_MS = 1000;
+const STOP_CANCEL_MS = 500;
 
 export class Taker {
   /** A take with settlements is in flight. It does not wait, so further ones can go with the next. */
@@ -238,7 +239,9 @@ export class Taker {
     const elapsedMs = performance.now() - askedAt;
     clearTimeout(flight.abortTimer);
     clearTimeout(flight.stopTimer);
-    [flight.waiting, flight.abandoning, this.isSettling] = [undefined, undefined, false];
+    flight.waiting = undefined;
+    flight.abandoning = undefined;
+    this.isSettling = false;
     this.#leases.conclude(batch, response instanceof Error ? response : response.results);
     if (batch.length > 0) this.#pace.noteSettling(elapsedMs);
     if (response instanceof Error) {

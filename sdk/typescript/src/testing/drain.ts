@@ -131,7 +131,8 @@ class DrainWorker {
 
   /** Registers the tasks of these handlers, if they have changed. */
   async serve(runners: Runner[]): Promise<void> {
-    const [known, queues] = [this.#queues, runners.flatMap(servedBy)];
+    const known = this.#queues;
+    const queues = runners.flatMap(servedBy);
     if (queues.length === known.length && queues.every(({ roster }, index) => roster === known[index]?.roster)) return;
     this.#registration.replace((this.#queues = queues));
     await this.heartbeat();
@@ -181,7 +182,9 @@ class DrainWorker {
   }
 
   async #settle(job: RunningJob<unknown>, chosen: Settlement, { warn }: Runner): Promise<Verdict> {
-    const [connection, { topic, subscription }, { receipt }] = [this.#connection, job, job.json];
+    const connection = this.#connection;
+    const { topic, subscription } = job;
+    const { receipt } = job.json;
     const path = subscriptionPath(topic, subscription);
     const publishes = chosen.outcome === "ack" && chosen.outputs;
     const published = publishes
@@ -202,7 +205,8 @@ class DrainWorker {
 /** Returns the queue of a handler that runs tasks, and nothing for any other. */
 function servedBy({ config }: Runner): Served[] {
   if (!(config.route instanceof Router)) return [];
-  const [topic, subscription] = [config.topic.name, config.subscription.name];
+  const topic = config.topic.name;
+  const subscription = config.subscription.name;
   const log: Served["log"] = (level, text) =>
     config[level === "error" ? "logError" : "warn"](`${topic}/${subscription}: ${text}`);
   return [{ topic, subscription, roster: config.route.roster, slots: 1, log }];

@@ -59,7 +59,8 @@ export class RecordedGroup<Job> {
   }
 
   get counts(): PartCountsJson {
-    const [counts, partial] = [this.#counts, this.#after.partial ?? false];
+    const counts = this.#counts;
+    const partial = this.#after.partial ?? false;
     return {
       ...counts,
       total: this.parts.size,
@@ -77,10 +78,8 @@ export class RecordedGroup<Job> {
   get problem(): string | undefined {
     const { total, failed, dead, removed, partial } = this.counts;
     if (failed === 0 || partial) return undefined;
-    const [ofAll, gone] = [
-      `of ${total} ${total === 1 ? "part" : "parts"}`,
-      removed === 1 ? "was removed" : "were removed",
-    ];
+    const ofAll = `of ${total} ${total === 1 ? "part" : "parts"}`;
+    const gone = removed === 1 ? "was removed" : "were removed";
     if (dead === 0) return `${removed} ${ofAll} ${gone}`;
     return `${dead} ${ofAll} died${removed > 0 ? `, ${removed} ${gone}` : ""}`;
   }

@@ -270,7 +270,8 @@ export class Recorder {
       sending.codecs.length -= messagesIn(whole).length;
       return undefined;
     }
-    const [codec, { outbox }] = [sending.codecs.pop() as DataCodec<unknown>, sending];
+    const codec = sending.codecs.pop() as DataCodec<unknown>;
+    const { outbox } = sending;
     const message = asTaken(item, this.#offsets.get(topic) ?? 0);
     const { task, key, headers, idempotencyKey } = new ReceivedContent(message);
     const own = Object.entries(headers).filter(([name]) => name !== TASK_HEADER && name !== PRIORITY_HEADER);
@@ -297,7 +298,8 @@ export class Recorder {
       ...(partKey !== undefined && { partKey }),
       ...(after && { parts: after.parts.length }),
     });
-    const [{ id, offset }, known] = [message, { fates: new Map(), saved: new Map(), subscription, partOf }];
+    const { id, offset } = message;
+    const known = { fates: new Map(), saved: new Map(), subscription, partOf };
     const job: KnownJob = { topic, task, key: item.idempotency_key, message, sendCodecs: new Map(), ...known };
     this.#offsets.set(topic, offset + 1);
     this.#jobs.set(id, job);
@@ -370,7 +372,8 @@ export class Recorder {
   }
 
   async #edit(id: string, { action, delay_ms }: JobEdit): Promise<string> {
-    const [job, index] = [this.#jobs.get(id), this.#waiting.findIndex(({ message }) => message.id === id)];
+    const job = this.#jobs.get(id);
+    const index = this.#waiting.findIndex(({ message }) => message.id === id);
     if (action === "purge") job?.partOf?.setState(job, "removed");
     if (!job || action === "purge") return this.#jobs.delete(id) ? "changed" : "not_found";
     const due = new Set([id]);
@@ -439,7 +442,8 @@ export class Recorder {
   }
 
   async #runOne(runner: Runner, known: KnownJob, due?: Set<string>): Promise<JobRun> {
-    const [topic, subscription] = [runner.config.topic.name, runner.config.subscription.name];
+    const topic = runner.config.topic.name;
+    const subscription = runner.config.subscription.name;
     const message = deliveryOf(known, subscription);
     // Unless the send has chosen its attempts, the runner must apply those of the task, as no broker does.
     const terms = { timeoutMs: Infinity, isRegistered: "max_attempts" in message };

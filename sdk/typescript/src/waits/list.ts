@@ -62,7 +62,8 @@ export class WaitList {
   }
 
   async #poll(): Promise<void> {
-    const [questions, poll]: [Question[], Poll] = [[...this.#deadlines.keys()], { controller: new AbortController() }];
+    const questions: Question[] = [...this.#deadlines.keys()];
+    const poll: Poll = { controller: new AbortController() };
     this.#isScheduled = this.#hasChanged = false;
     if (questions.length === 0 && this.#polls.length === 0) return;
     this.#sendAt = now() + PAUSE_MS_PER_JOB * questions.length;

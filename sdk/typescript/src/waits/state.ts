@@ -42,10 +42,8 @@ export async function ask(
     subscription: lookup.subscription,
   }));
   try {
-    const [body, call] = [
-      { messages, ...fields },
-      { retryMs: 0, expects: "results", ...options },
-    ];
+    const body = { messages, ...fields };
+    const call = { retryMs: 0, expects: "results", ...options };
     const { results } = await connection.json<{ results: ResultJson[] }>("POST", "/v1/messages/state", body, call);
     return results.map(({ index, message, id, status, error }) => {
       const question = questions[index] as Question;

@@ -17,13 +17,17 @@ import type { Lookup, SummaryJson } from "../handle.js";
 import { WaitList } from "./list.js";
 import { ask, type OnFailure, type Question, QUESTIONS_MAX } from "./state.js";
 
-/** The long polls for single jobs, with shared ones and behind a proxy that blocks those. */
-const [OWN_POLLS_MAX, UNSHARED_OWN_POLLS_MAX] = [1, 32];
+// The long polls for single jobs, with shared ones and behind a proxy that blocks those.
+const OWN_POLLS_MAX = 1;
+const UNSHARED_OWN_POLLS_MAX = 32;
 const LISTS_MAX = 16;
-/** The interval of a wait without a long poll grows with the number of waits, which limits the rate of lookups. */
-const [INTERVAL_MS_MIN, INTERVAL_MS_PER_WAIT, UNSHARED_INTERVAL_MS_PER_WAIT] = [100, 0.1, 2];
-/** So does the pause after a failure, or their retries would occupy the event loop throughout an outage. */
-const [PAUSE_MS_PER_WAIT, PAUSE_MS_MAX] = [0.4, 2000];
+// The interval of a wait without a long poll grows with the number of waits, which limits the rate of lookups.
+const INTERVAL_MS_MIN = 100;
+const INTERVAL_MS_PER_WAIT = 0.1;
+const UNSHARED_INTERVAL_MS_PER_WAIT = 2;
+// So does the pause after a failure, or their retries would occupy the event loop throughout an outage.
+const PAUSE_MS_PER_WAIT = 0.4;
+const PAUSE_MS_MAX = 2000;
 
 /** @internal */
 export class Waits {

@@ -24,8 +24,10 @@ export function warnOfLimits({ config: { subscription, route }, warn }: Runner, 
  * this.
  */
 export function lookForStraySchedules(client: Client, servedQueues: () => string[]): () => void {
-  const [{ clusters }, stopping] = [client, new AbortController()];
-  const [checkedNames, checkedTopics] = [new Set<string>(), new Set<string>()];
+  const { clusters } = client;
+  const stopping = new AbortController();
+  const checkedNames = new Set<string>();
+  const checkedTopics = new Set<string>();
   const look = async () => {
     const schedules = [...clusters.clients.values()]
       .flatMap(({ declared }) => declared.schedules)
@@ -52,9 +54,11 @@ export function lookForStraySchedules(client: Client, servedQueues: () => string
 
 async function warnOfRunning(client: Client, topic: string, names: string[], signal: AbortSignal): Promise<undefined> {
   const { connection, cluster } = client;
-  const [query, options] = [new URLSearchParams({ topic }), { retryMs: 0, timeoutMs: ATTEMPT_TIMEOUT_MS, signal }];
+  const query = new URLSearchParams({ topic });
+  const options = { retryMs: 0, timeoutMs: ATTEMPT_TIMEOUT_MS, signal };
   const listed = listAll<{ name: string; paused: boolean }>(connection, "/v1/schedules", query, options);
-  const [remedy, prefix] = [`add ${cluster} to alsoOn of the queue ${topic}`, prefixOf({ queue: topic })];
+  const remedy = `add ${cluster} to alsoOn of the queue ${topic}`;
+  const prefix = prefixOf({ queue: topic });
   const undeclared: string[] = [];
   for await (const { name, paused } of listed) {
     if (paused) continue;

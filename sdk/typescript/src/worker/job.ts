@@ -383,7 +383,8 @@ export class RunningJob<T> extends ReceivedContent implements ActiveJob<T> {
 
   #startSteps(): Steps {
     if (this.steps) return this.steps;
-    const [{ sends, extend }, store] = [this, this.store as JobStore];
+    const { sends, extend } = this;
+    const store = this.store as JobStore;
     const host: StepHost = {
       sends,
       extend,

@@ -42,8 +42,9 @@ const TURNS_PER_TIMEOUT_MIN = 4;
 const WARNING_INTERVAL_MS = 60_000;
 /** The limit is then at least halved, and leaves as many jobs as can each take a step in this time. */
 const TURN_MS = 500;
+const JOBS_MIN = 2;
 /** The limit is lifted once it has doubled beyond any concurrency. */
-const [JOBS_MIN, JOBS_MAX] = [2, 10_000];
+const JOBS_MAX = 10_000;
 /** After this many windows in which no job has started or ended, one more may start, so long jobs lock no other out. */
 const STAGNANT_WINDOWS = 4;
 /** An excuse lapses after one to two periods of this many turns. */
@@ -115,7 +116,8 @@ export class LoopWatch {
   }
 
   #switchTo(next: Origin | undefined): void {
-    const [origin, now] = [this.#current, performance.now()];
+    const origin = this.#current;
+    const now = performance.now();
     if (origin) origin.ranMs += now - this.#stepStart;
     if (origin && origin !== this.#lastBlocker && now - this.#stepStart >= BLOCK_MS) {
       this.#isContended ||= this.#lastBlocker !== undefined;
@@ -132,7 +134,9 @@ export class LoopWatch {
     }, WINDOW_MS);
     // A test's fake timer may be a number.
     (this.#timer as Partial<NodeJS.Timeout>).unref?.();
-    [this.#windowStart, this.#busyBeforeMs, this.#ended] = [performance.now(), totalBusyMs(), 0];
+    this.#windowStart = performance.now();
+    this.#busyBeforeMs = totalBusyMs();
+    this.#ended = 0;
   }
 
   #endWindowIfDue(): void {
@@ -142,8 +146,10 @@ export class LoopWatch {
   /** Returns the number of running jobs. */
   #endWindow(): number {
     this.#switchTo(this.#current);
-    const [jobs, now] = [this.#host.running(), performance.now()];
-    const [lengthMs, busyMs] = [now - this.#windowStart, totalBusyMs() - this.#busyBeforeMs];
+    const jobs = this.#host.running();
+    const now = performance.now();
+    const lengthMs = now - this.#windowStart;
+    const busyMs = totalBusyMs() - this.#busyBeforeMs;
     const areJobsShort = this.#ended * SHORT_JOB_MS > lengthMs;
     const isCrowded = jobs.length > 1 && busyMs > lengthMs / 2;
     if (isCrowded) this.#excuse(jobs, busyMs, lengthMs >= WINDOW_MS + LATE_MS);
@@ -166,7 +172,8 @@ export class LoopWatch {
       const excuses = (origin.excuses ??= { recentMs: 0, olderMs: 0 });
       if (isNewPeriod && origin.ranMs === 0) {
         job.excuse(-excuses.olderMs);
-        [excuses.olderMs, excuses.recentMs] = [excuses.recentMs, 0];
+        excuses.olderMs = excuses.recentMs;
+        excuses.recentMs = 0;
       }
       if (isLate || origin.ranMs > 0) excuses.recentMs += job.excuse(Math.max(busyMs - origin.ranMs, 0));
     }
@@ -231,7 +238,10 @@ export class LoopWatch {
 
 /** Makes the excuses of a job that has taken a step final. */
 function confirm(origin: Origin): void {
-  if (origin.ranMs > 0) [origin.ranMs, origin.excuses] = [0, undefined];
+  if (origin.ranMs > 0) {
+    origin.ranMs = 0;
+    origin.excuses = undefined;
+  }
 }
 
 /** Returns how long the event loop has been busy. It stays 0 in a runtime that does not tell, so no job is excused there. */

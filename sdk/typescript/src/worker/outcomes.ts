@@ -38,7 +38,8 @@ export class Retry extends Error {
   constructor(reason: string, options: { after?: Duration; code?: number; cause?: unknown } = {}) {
     super(reason, options);
     noteMistake(this, reason, options, ["after", "code", "cause"]);
-    const [code, delay_ms] = [checkedCode(options.code), delayMs(options.after)];
+    const code = checkedCode(options.code);
+    const delay_ms = delayMs(options.after);
     setSettlement(this, { outcome: "nack", reason: cut(this.message), code, delay_ms });
   }
 }
@@ -108,7 +109,8 @@ export function interruptedCalls(thrown: unknown): string | undefined {
 /** Names a step after an error's message, which comes before its causes and its stack. */
 export function inStep(text: string, step: string | undefined): string {
   if (step === undefined) return text;
-  const [suffix, end] = [stepSuffix(step), /\n(\s+at |caused by )|$/.exec(text)?.index];
+  const suffix = stepSuffix(step);
+  const end = /\n(\s+at |caused by )|$/.exec(text)?.index;
   const message = cut(text.slice(0, end), Math.max(REASON_BYTES_MAX - byteLength(suffix), 0));
   return message + suffix + text.slice(end);
 }

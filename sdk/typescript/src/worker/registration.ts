@@ -140,7 +140,8 @@ export class Registration {
 
   async #sendAll(entries: Entry[]): Promise<boolean> {
     for (const pending = [...entries]; pending.length > 0;) {
-      let [count, tasks] = [0, 0];
+      let count = 0;
+      let tasks = 0;
       for (const { queue, stated } of pending.slice(0, BATCH_MAX)) {
         if (stated !== queue.roster) tasks += queue.roster.tasks.length;
         if (count > 0 && tasks > TASKS_PER_REQUEST_MAX) break;
@@ -157,7 +158,10 @@ export class Registration {
     const items = entries.map(({ queue, stated }) => itemOf(queue, stated));
     const timeoutMs = isHeartbeat ? HEARTBEAT_TIMEOUT_MS : ATTEMPT_TIMEOUT_MS;
     const response = await this.#post(items, this.declares ? { declares: true } : {}, timeoutMs).catch(toMillpondError);
-    if (!(response instanceof Error)) [this.repeatMs, this.#isRouteRefused] = [response.repeat_ms, false];
+    if (!(response instanceof Error)) {
+      this.repeatMs = response.repeat_ms;
+      this.#isRouteRefused = false;
+    }
     let isComplete = true;
     for (const [index, entry] of entries.entries()) {
       const result = response instanceof Error ? undefined : response.subscriptions[index];
@@ -184,9 +188,12 @@ export class Registration {
   }
 
   #accept(entry: Entry, roster: Roster, ignoresExceptTasks: boolean): void {
-    const [{ slots }, hasFlipped] = [entry.queue, ignoresExceptTasks !== (entry.ignoresExceptTasks ?? false)];
+    const { slots } = entry.queue;
+    const hasFlipped = ignoresExceptTasks !== (entry.ignoresExceptTasks ?? false);
     if (entry.stated !== roster || !entry.isRegistered || hasFlipped) this.generation++;
-    [entry.isRegistered, entry.ignoresExceptTasks, entry.hasWarned] = [true, ignoresExceptTasks, false];
+    entry.isRegistered = true;
+    entry.ignoresExceptTasks = ignoresExceptTasks;
+    entry.hasWarned = false;
     // The queue's slots depend on its reserve, and only a full statement has them.
     entry.stated = entry.queue.slots === slots ? roster : undefined;
     entry.reported.clear();
@@ -200,7 +207,8 @@ export class Registration {
   #refuse(entry: Entry, roster: Roster, refusal: MillpondError): void {
     // With its earlier registration, the worker would never get the jobs of the tasks that it has added since.
     if (entry.isRegistered) this.#leaving.push(entry.queue);
-    [entry.stated, entry.isRegistered] = [roster, false];
+    entry.stated = roster;
+    entry.isRegistered = false;
     const cause = `POST /v1/workers is refused: ${refusal.message}`;
     const unreported = roster.tasks.filter(({ task }) => !entry.reported.has(task));
     for (const { task } of unreported) entry.reported.add(task);
@@ -248,7 +256,8 @@ export class Registration {
 
   #bodyOf(subscriptions: object[]): object {
     const { consumer, version } = this.#identity;
-    const [library, uptime_ms] = [`typescript ${VERSION}`, Math.round(now() - this.#startedAt)];
+    const library = `typescript ${VERSION}`;
+    const uptime_ms = Math.round(now() - this.#startedAt);
     return { worker: this.#id, consumer, version, library, uptime_ms, subscriptions };
   }
 }

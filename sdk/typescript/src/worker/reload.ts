@@ -41,8 +41,10 @@ export function callerOf<Name extends string>(
   method: Name,
 ): Caller {
   const versions: Caller["versions"] = new Map();
-  let [position, isComplete] = ["", false];
-  const [frames, modules] = [framesAbove(owner[method]), new Map<string, unknown>()];
+  let position = "";
+  let isComplete = false;
+  const frames = framesAbove(owner[method]);
+  const modules = new Map<string, unknown>();
   // webpack runs a module again without loading its file again.
   const isBundled = frames.some((frame) => frame.getFunctionName?.()?.includes("__webpack_require__"));
   for (const frame of frames) {

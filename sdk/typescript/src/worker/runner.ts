@@ -127,7 +127,8 @@ export class Runner {
     const afterFailure = task && !isRegistered ? afterFailureOf(task, json) : undefined;
     const message = afterFailure?.isLastOfTask ? { ...json, last_attempt: true } : json;
     const job = new RunningJob(topic.name, subscription.name, message, task?.timeoutMs ?? timeoutMs, onExtend);
-    [job.isRegistered, job.afterFailure] = [isRegistered, afterFailure];
+    job.isRegistered = isRegistered;
+    job.afterFailure = afterFailure;
     job.isTimeoutAnOutage = isRegistered && (task?.isTimeoutAnOutage ?? false);
     return job;
   }
@@ -248,7 +249,8 @@ export class Runner {
   }
 
   #failure(route: Route, job: RunningJob<unknown>, thrown: unknown): JobResult {
-    const [aborted, mistake] = [job.checkAborted(), mistakeOf(thrown)];
+    const aborted = job.checkAborted();
+    const mistake = mistakeOf(thrown);
     if (mistake) this.config.warnOnce(mistake);
     const error = (job.error = aborted ?? thrown);
     let settlement = aborted ? this.#settlementOfAbort(aborted, job) : this.#settlementOf(route, job);

@@ -27,7 +27,8 @@ export class Selection {
   /** Returns true if this handler should run. */
   choose(topic: string, subscription: string): boolean {
     const matching = (patterns: string[]) => patterns.filter((pattern) => matches(pattern, topic, subscription));
-    const [only, exclude] = [matching(this.#only), matching(this.#exclude)];
+    const only = matching(this.#only);
+    const exclude = matching(this.#exclude);
     const isWanted = this.#only.length === 0 || only.length > 0 || this.implies(topic, subscription);
     const isChosen = isWanted && exclude.length === 0;
     for (const pattern of [...only, ...exclude]) this.#unmatched.delete(pattern);

@@ -29,12 +29,14 @@ export function stopOnSignal(worker: ManagedWorker): void {
     for (const signal of SIGNALS) process.off(signal, listener);
     const isLastCopy = !process.listeners("SIGTERM").some((other) => MARK in other);
     if (mustExit && isLastCopy) setTimeout(() => process.exit(), EXIT_DELAY_MS).unref();
-    [last, mustExit] = [undefined, false];
+    last = undefined;
+    mustExit = false;
   });
 }
 
 function onSignal(signal: NodeJS.Signals): void {
-  const [at, owners] = [now(), countOwners(signal)];
+  const at = now();
+  const owners = countOwners(signal);
   // A framework such as NestJS runs its hooks, removes its listener and raises the signal again.
   const isEcho = last?.signal === signal && (owners < last.owners || at - last.at < ECHO_MS);
   const options = last && !isEcho ? { drainTimeout: 0 } : {};

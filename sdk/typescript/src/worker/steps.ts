@@ -47,8 +47,9 @@ interface Batch {
 }
 
 const NAME_BYTES_MAX = 200;
-/** A batch ends at this size or number. Many proxies refuse 1 MiB. */
-const [BATCH_BYTES_MAX, BATCH_NAMES_MAX] = [256 << 10, 100];
+// A batch ends at this size or number. Many proxies refuse 1 MiB.
+const BATCH_BYTES_MAX = 256 << 10;
+const BATCH_NAMES_MAX = 100;
 const PLAIN = codecOf<unknown>(undefined);
 
 const runningStep = new AsyncLocalStorage<{ steps: Steps; call: StepCall }>();
@@ -222,7 +223,8 @@ export class Steps {
   }
 
   #claim(name: string, isStep: boolean): void {
-    const [used, shown] = [this.#used.get(name), JSON.stringify(name)];
+    const used = this.#used.get(name);
+    const shown = JSON.stringify(name);
     if (used && isStep) {
       throw new TypeError(`the step ${shown} was already used in this run; in a loop, put the item's ID into its name`);
     }

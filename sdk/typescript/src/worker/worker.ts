@@ -243,7 +243,10 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     // This precedes the handler, which may block the event loop or end the process.
     if (afterFailure || isTimeoutAnOutage || timeoutMs !== terms.timeoutMs)
       this.#post({ type: "limit", id, timeout: { timeoutMs, isTimeoutAnOutage }, afterFailure });
-    if (isCopyDue(id)) [this.#running, this.#unsettled] = [new Map(this.#running), new Map(this.#unsettled)];
+    if (isCopyDue(id)) {
+      this.#running = new Map(this.#running);
+      this.#unsettled = new Map(this.#unsettled);
+    }
     this.#running.set(id, job);
     if (runner.config.onSettled || (job.isRegistered && job.lastAttempt)) this.#unsettled.set(id, job);
     void this.#scope

@@ -51,10 +51,12 @@ class Codec(Generic[T]):
         if kind is bytes:
             self._decode = self._encode = lambda payload: payload
         elif kind is str:
-            self._decode, self._encode = bytes.decode, str.encode
+            self._decode = bytes.decode
+            self._encode = str.encode
         else:
             form = _Untyped(topic) if kind is Any else _Typed(kind, topic, carries_types=carries_types, is_job=is_job)
-            self._decode, self._encode = form.decode, form.encode
+            self._decode = form.decode
+            self._encode = form.encode
             self._has_models = isinstance(form, _Typed) and form.has_models
         is_class = isinstance(kind, type) and (kind in (bytes, str) or is_model(kind) or dataclasses.is_dataclass(kind))
         self._class: type = kind if is_class else object
@@ -84,7 +86,8 @@ class _Typed:
         self.has_models = reader.has_models
         load = typed_values.load if carries_types else json.loads
         self._parse = _parser(kind, reader, load)
-        self._kind, self._checker = kind, Reader(kind, AnySequence)
+        self._kind = kind
+        self._checker = Reader(kind, AnySequence)
         self._parse_to_check = _parser(kind, self._checker, load)
         self._rewrites: list[Callable[[Any, bytes], bytes]] = [lambda _, payload: payload]
         if reader.has_unions:
@@ -108,7 +111,8 @@ class _Typed:
         # Writing a value again would find its iterators used up.
         written: dict[Writer, bytes] = {}
         for rewrite in self._rewrites:
-            errors, forms = [], []
+            errors = []
+            forms = []
             for writer in self._writers:
                 try:
                     payload = written[writer] = written.get(writer) or writer.write(data)

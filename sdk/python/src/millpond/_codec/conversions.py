@@ -22,7 +22,8 @@ def warn(topic: str | None, found: Difference, remedy: str) -> None:
     if topic not in _logged and len(_logged) >= _TOPICS_MAX:
         return
     path = tuple(map(shown_step, found.path))
-    problem, logged = str(found._replace(path=path)), _logged.setdefault(topic, set())
+    problem = str(found._replace(path=path))
+    logged = _logged.setdefault(topic, set())
     if problem not in logged and len(logged) < _WARNINGS_PER_TOPIC_MAX:
         # This comes first, because a log handler may itself send to the topic.
         logged.add(problem)

@@ -28,7 +28,8 @@ _HEADER_BYTES_MAX = 4 << 10
 
 def describe_defaults(data: Any, payload: bytes) -> str | None:
     """Returns the header, if the job needs one. A field that does not fit into it counts as set."""
-    found, entries = _Values(), b""
+    found = _Values()
+    entries = b""
     # An application's `__eq__` may raise, or the value may be nested too deeply.
     with suppress(Exception):
         found.collect(data, json.loads(without_types(payload)))
@@ -68,7 +69,8 @@ class _Values:
         elif type(plain) is dict and plain.keys() == {TAG, VALUE}:
             self.collect(value, plain[VALUE])
         elif type(plain) is dict:
-            fields, computed = _fields(kind), computed_keys(kind)
+            fields = _fields(kind)
+            computed = computed_keys(kind)
             for entry, (key, item) in zip(_items(value, plain), plain.items(), strict=False):
                 name, field = fields.get(key, ("", None))
                 if key in computed:

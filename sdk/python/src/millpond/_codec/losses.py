@@ -100,7 +100,8 @@ def _stored_elsewhere(sent: Any, received: Mapping[Any, Any], *, is_in_model: bo
         return {name: received[alias] for name, alias in aliases.items() if alias in received}
     if not isinstance(sent, Mapping):
         return {}
-    old, new = [key for key in sent if key not in received], [key for key in received if key not in sent]
+    old = [key for key in sent if key not in received]
+    new = [key for key in received if key not in sent]
     if new or is_in_model:
         # Keys that have changed, as from 7 to "7", keep their order.
         return {key: received[other] for key, other in zip(old, new, strict=False)}

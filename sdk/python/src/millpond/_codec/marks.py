@@ -38,7 +38,8 @@ def mark(reader: Reader, kind: Any, value: Any, plain: Any) -> Any:
 
 def _mark_parts(reader: Reader, kind: Any, value: Any, plain: Any) -> Any:
     """Leaves models alone, which read their own fields, and values that do not have the shape of `kind`."""
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
     if isinstance(kind, typing.NewType):
         return mark(reader, kind.__supertype__, value, plain)
     if isinstance(plain, dict):
@@ -58,7 +59,8 @@ def _mark_parts(reader: Reader, kind: Any, value: Any, plain: Any) -> Any:
 
 
 def _item_kinds(kind: Any) -> Iterable[Any]:
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
     if not isinstance(origin, type) or not issubclass(origin, Collection):
         return ()
     if issubclass(origin, tuple) and hasattr(origin, "_fields"):

@@ -77,13 +77,15 @@ def _takes_options(kind: Any) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _needs_aliases(model: Any) -> bool:
-    pending, seen = [model], set()
+    pending = [model]
+    seen = set()
     while pending:
         kind = pending.pop()
         pending += get_args(kind)
         if isinstance(kind, type) and is_pydantic(kind) and kind not in seen:
             seen.add(kind)
-            config, fields = vars(kind)["model_config"], getattr(kind, "model_fields", {})
+            config = vars(kind)["model_config"]
+            fields = getattr(kind, "model_fields", {})
             takes_names = config.get("populate_by_name") or config.get("validate_by_name")
             if not takes_names and any(field.alias not in (None, name) for name, field in fields.items()):
                 return True

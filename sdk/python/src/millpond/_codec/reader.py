@@ -50,7 +50,8 @@ class Reader:
         return known[0] if known else lambda value, path: known[0](value, path)
 
     def _build(self, kind: Any) -> _Read:
-        origin, arguments = get_origin(kind) or kind, get_args(kind)
+        origin = get_origin(kind) or kind
+        arguments = get_args(kind)
         self.has_any |= kind is Any or kind is object
         if is_model(kind):
             return self._model_reader(kind)
@@ -89,7 +90,8 @@ class Reader:
     def _model_reader(self, kind: Any) -> _Read:
         self.has_models = True
         self.has_records |= is_pydantic(kind)
-        parse, fields = model_parser(kind), ModelFields(kind) if is_pydantic(kind) else None
+        parse = model_parser(kind)
+        fields = ModelFields(kind) if is_pydantic(kind) else None
 
         def read_model(value: Any, path: str) -> Any:
             if kind in self.tagged and isinstance(value, dict):

@@ -21,7 +21,8 @@ def member_name(kind: Any) -> str:
     """Returns a name without modules, such as "date" or "list[date]"."""
     if get_origin(kind) is Annotated:
         return member_name(get_args(kind)[0])
-    origin, arguments = get_origin(kind) or kind, ",".join(map(member_name, get_args(kind)))
+    origin = get_origin(kind) or kind
+    arguments = ",".join(map(member_name, get_args(kind)))
     name = "Union" if origin is UnionType else getattr(origin, "__name__", None) or repr(origin)
     return f"{name}[{arguments}]" if arguments else name
 
@@ -79,7 +80,8 @@ def _class_fields(kind: Any) -> dict[str, Field] | None:
 def _may_accept(field: Field, written: Field | None) -> bool:
     if written is None:
         return not field.is_required
-    own, other = resolve(field.kind), resolve(written.kind)
+    own = resolve(field.kind)
+    other = resolve(written.kind)
     if get_origin(own) is Literal and get_origin(other) is Literal:
         return not set(get_args(own)).isdisjoint(get_args(other))
     return True

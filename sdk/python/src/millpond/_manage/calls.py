@@ -70,7 +70,8 @@ class ManagedJobs:
         limit: int | None = None,
     ) -> int:
         """Removes finished jobs for good, and returns their number."""
-        given, place = stated(task=task, finished_before=finished_before), self._place()
+        given = stated(task=task, finished_before=finished_before)
+        place = self._place()
         return remove_jobs(place, select(place, given.get("task"), state, limit), given.get("finished_before"))
 
     async def aremove_jobs(

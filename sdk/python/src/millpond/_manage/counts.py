@@ -38,7 +38,8 @@ def count_jobs(place: Place, selection: Selection) -> int:
     if not (limit := selection.limit):
         return 0
     check_brokers(place)
-    states, total = frozenset(selection.states or STATES), 0
+    states = frozenset(selection.states or STATES)
+    total = 0
     for home in place.clients:
         for tally in _tallies(place, home, live := states & _LIVE_STATES, selection.tasks):
             if (total := total + sum(tally.get(state, 0) for state in live)) >= limit:
@@ -61,15 +62,18 @@ def _count_history(place: Place, home: Client, states: frozenset[str], tasks: Ta
     if not states or home.recording:
         rows = (row for state in states for row in rows_of(place, home, state, tasks))
         return sum(1 for _ in islice(rows, limit))
-    url, count = f"{place.spec.path}/finished/count", 0
+    url = f"{place.spec.path}/finished/count"
+    count = 0
     outcomes = [outcome for state in states for outcome in OUTCOMES[state]]
     with unless_missing():
         for first in range(0, len(tasks) if tasks else 1, _COUNTED_TASKS_MAX):
-            group, start = tasks and tasks[first : first + _COUNTED_TASKS_MAX], 0
+            group = tasks and tasks[first : first + _COUNTED_TASKS_MAX]
+            start = 0
             while start is not None and count < limit:
                 body = to_json({"outcomes": outcomes, "tasks": group, "limit": limit - count, "from": start})
                 part = home.transport.request("POST", url, body, expect="count").json()
-                count, start = count + part["count"], part["next"]
+                count += part["count"]
+                start = part["next"]
     return count
 
 

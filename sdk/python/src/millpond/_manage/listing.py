@@ -21,7 +21,8 @@ from .._messages import Content, Fields
 from .selection import Place, Selection, Tasks, filter_groups, task_filter, unless_missing
 
 PAGE_MAX = 1000
-_PAGE_MIN, _PAGE_DEFAULT = 20, 200
+_PAGE_MIN = 20
+_PAGE_DEFAULT = 200
 _BATCH_CHARACTERS_MAX = 4 << 20
 _SEPARATE_HISTORIES_MAX = 3
 
@@ -79,7 +80,8 @@ def get(home: Client, path: str, query: Fields, expect: str) -> Fields:
 
 def _records(place: Place, selection: Selection) -> Iterator[JobRecord]:
     check_brokers(place)
-    skip, wanted = selection.skip, min(selection.limit, _PAGE_DEFAULT)
+    skip = selection.skip
+    wanted = min(selection.limit, _PAGE_DEFAULT)
     size = max(_PAGE_MIN, min(skip + wanted, PAGE_MAX))
     states: Iterable[str | None] = selection.states or (None,)
     for state in states:
@@ -104,7 +106,8 @@ def _search(place: Place, home: Client, tasks: Tasks, size: int) -> Iterator[Fie
 
 
 def _in_state(place: Place, home: Client, state: str, tasks: Tasks, size: int) -> Iterable[Fields]:
-    path, query = place.spec.path, _query(tasks, size)
+    path = place.spec.path
+    query = _query(tasks, size)
     if state == "dead":
         return _of_tasks(present_dead_letters(home.transport, path, urlencode(query)), tasks)
     if state not in OUTCOMES:
@@ -131,13 +134,15 @@ def _query(tasks: Tasks, size: int) -> Fields:
 
 
 def _with_summaries(place: Place, rows: Iterable[Row], size: int) -> Iterator[tuple[Row, Fields]]:
-    batch, characters = [], 0
+    batch = []
+    characters = 0
     for row in rows:
         batch.append(row)
         characters += len(row.fields.get("payload") or row.fields.get("payload_base64", ""))
         if len(batch) >= size or characters >= _BATCH_CHARACTERS_MAX:
             yield from _look_up(place, batch)
-            batch, characters = [], 0
+            batch = []
+            characters = 0
     yield from _look_up(place, batch)
 
 

@@ -16,7 +16,8 @@ FinishedStates: TypeAlias = FinishedState | Iterable[FinishedState]
 
 
 def remove_jobs(place: Place, selection: Selection, before: datetime | None) -> int:
-    states, finished = selection.states, get_args(FinishedState)
+    states = selection.states
+    finished = get_args(FinishedState)
     if states is None or not set(states) <= set(finished):
         raise ValueError(f"state must be one or more of {', '.join(finished)}; cancel an unfinished job first")
     if before is not None and not (isinstance(before, datetime) and before.tzinfo):
@@ -27,7 +28,8 @@ def remove_jobs(place: Place, selection: Selection, before: datetime | None) -> 
         ids = [row["id"] for row in reversed(recording._rows(place.queue)) if row["id"] in old]
         ids.sort(key=lambda id: old[id] == "dead")
         return sum(recording._edit(id, {"action": "purge"}) == "changed" for id in ids[: selection.limit])
-    left, path = selection.limit, place.spec.path
+    left = selection.limit
+    path = place.spec.path
     conditions: Fields = {} if selection.tasks is None else {"tasks": selection.tasks}
     if before:
         conditions["finished_before"] = before.astimezone(UTC).isoformat()
@@ -43,7 +45,8 @@ def remove_jobs(place: Place, selection: Selection, before: datetime | None) -> 
             with unless_missing():
                 left -= erase_dead(home, path, conditions, left)
             # Each dead letter is named by its offset, so no broker can remove one that was not selected.
-            chosen, purged = islice(_old(place, home, "dead", selection, before), left), 0
+            chosen = islice(_old(place, home, "dead", selection, before), left)
+            purged = 0
             while offsets := [one["offset"] for one in islice(chosen, PAGE_MAX)]:
                 purged += purge(home, path, offsets)
             with unless_missing():

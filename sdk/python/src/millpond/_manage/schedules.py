@@ -20,7 +20,8 @@ from .._messages import Content, Fields
 from .._pages import list_all
 from .selection import Place, unless_missing
 
-_ALREADY_EXISTS, _UNKNOWN_SCHEDULE = 42, 50
+_ALREADY_EXISTS = 42
+_UNKNOWN_SCHEDULE = 50
 _NAME_BYTES_MAX = 200
 _LAST_NAME = "z" * _NAME_BYTES_MAX
 _TRIES_MAX = 5
@@ -158,7 +159,8 @@ def _delete(place: Place, home: Client, stored: str) -> None:
 
 def _call(place: Place, home: Client, method: str, stored: str, body: bytes | None = None) -> Fields:
     """A change is not repeated, because its late copy could undo a later one."""
-    path, expect = f"/v1/schedules/{quote(stored, safe='')}", "done" if method == "DELETE" else "name"
+    path = f"/v1/schedules/{quote(stored, safe='')}"
+    expect = "done" if method == "DELETE" else "name"
     try:
         return dict(home.transport.request(method, path, body, expect=expect, repeatable=method == "GET").json())
     except Refused as error:

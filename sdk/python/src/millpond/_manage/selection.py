@@ -60,7 +60,8 @@ class Selection(NamedTuple):
 def select(place: Place, task: Names, state: States, limit: int | None, skip: int = 0) -> Selection:
     if place.task is not None and task is not None:
         raise TypeError(f"the task {place.task} has only its own jobs; pass task= to its queue instead")
-    tasks, states = _names(place.task or task, "task"), _names(state, "state")
+    tasks = _names(place.task or task, "task")
+    states = _names(state, "state")
     if unknown := set(states or ()) - set(STATES):
         raise ValueError(f"state is {min(unknown)!r}, but the states are {', '.join(STATES)}")
     limit = sys.maxsize if limit is None else limit

@@ -37,7 +37,8 @@ class Arguments(Codec[Values]):
     """The codec of a function's arguments. Each arrives equal, or encoding it raises."""
 
     def __init__(self, function: Callable[..., Any], task: str | None = None, *, is_remote: bool = False) -> None:
-        self._function, self._task = function, task or getattr(function, "__name__", "")
+        self._function = function
+        self._task = task or getattr(function, "__name__", "")
         self._signature = unevaluated_signature(function)
         # A worker in another language may not know the payload that carries types.
         self._carries_types = not is_remote
@@ -45,7 +46,8 @@ class Arguments(Codec[Values]):
         self._named = {one.name: one for one in parameters if one.kind is not one.VAR_KEYWORD}
         self._names_by_count: dict[int, tuple[str, ...]] = {}
         """The names that earlier calls without keywords have bound, because `Signature.bind` is slow."""
-        self._plain_sends, self._plain_jobs = PlainCalls(), PlainCalls()
+        self._plain_sends = PlainCalls()
+        self._plain_jobs = PlainCalls()
         self._rest = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
         self._codec_with = lru_cache(_CODECS_MAX)(self._build_codec)
         self._positional = [one for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
@@ -130,7 +132,8 @@ class Arguments(Codec[Values]):
         return self._codec_for(data).headers(data, payload) | ({DEFAULTS_HEADER: defaults} if defaults else {})
 
     def _shaped(self, values: Values, keywords: Collection[str]) -> Call:
-        kwargs, args = dict(values), []
+        kwargs = dict(values)
+        args = []
         further = kwargs.pop(self._variadic, ()) if self._variadic else ()
         for one in self._positional:
             is_by_keyword = one.name in keywords and one.kind is not one.POSITIONAL_ONLY

@@ -137,7 +137,8 @@ def _checked_rate(rate: object) -> str:
     text = " ".join(rate.split())
     if not (match := _RATE.fullmatch(text)) or (match[3] or "s") not in _UNITS_MS:
         raise ValueError(problem)
-    events, period_ms = Fraction(match[1]), Fraction(match[2] or 1) * _UNITS_MS[match[3] or "s"]
+    events = Fraction(match[1])
+    period_ms = Fraction(match[2] or 1) * _UNITS_MS[match[3] or "s"]
     if period_ms < 1 or not 1 <= events * _DAY_MS / period_ms <= _RATE_PER_S_MAX * _DAY_MS / 1_000:
         raise ValueError(f"rate must be from 1/d to {_RATE_PER_S_MAX}/s, not {rate!r}")
     return text

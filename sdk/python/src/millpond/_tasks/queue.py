@@ -34,9 +34,11 @@ DEFAULT_QUEUE = "tasks"
 
 # The name is also part of each idempotency key, which has at most 200 bytes.
 _NAME_BYTES_MAX = 128
+_TIMEOUT_S_MIN = 0.1
 # The broker renews no lease beyond 12 hours.
-_TIMEOUT_S_MIN, _TIMEOUT_S_MAX = 0.1, 12 * 3600
-_BACKOFF_INITIAL_MS, _BACKOFF_MAX_MS = 1_000, 600_000
+_TIMEOUT_S_MAX = 12 * 3600
+_BACKOFF_INITIAL_MS = 1_000
+_BACKOFF_MAX_MS = 600_000
 _DELAY_MS_MAX = 30 * 24 * 3600 * 1000
 _OUTAGE_MAX_MS_MIN = 1_000
 _QUEUE_SETTINGS = SubscriptionSettings.__optional_keys__ - {"filter"} | {"task_order"}
@@ -181,8 +183,10 @@ class Queue(ManagedQueue):
         checked_attempts(subscription.get("max_attempts"))
         if (order := subscription.get("task_order", "auto")) not in ("auto", "fair", "sent"):
             raise ValueError(f'task_order must be "auto", "fair" or "sent", not {order!r}')
-        router, concurrency = self._router, checked_concurrency(concurrency)
-        topic, subscription = to_body(topic), to_body(subscription)
+        router = self._router
+        concurrency = checked_concurrency(concurrency)
+        topic = to_body(topic)
+        subscription = to_body(subscription)
         self._check_agrees({"concurrency": router.concurrency}, {"concurrency": concurrency})
         self._check_agrees(router.topic.settings, topic)
         self._check_agrees(router.settings, subscription)

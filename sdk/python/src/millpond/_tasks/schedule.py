@@ -59,7 +59,8 @@ def to_schedule(
         values = codec.bind((), arguments)
     except TypeError as error:
         raise TypeError(f"the schedule {name} cannot call {task}: {error}; use task.schedule(arguments=...)") from None
-    payload, headers = b"{}", {**headers, TASK_HEADER: task}
+    payload = b"{}"
+    headers = {**headers, TASK_HEADER: task}
     if values:
         payload = codec.encode(values)
         if codec.has_records:

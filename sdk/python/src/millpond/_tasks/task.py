@@ -70,7 +70,8 @@ class Sender(Generic[P, R]):
 
     def _message(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message[Values]:
         message = Message(self._arguments.bind(args, kwargs), **self._options)
-        message._topic, message._scope = self._topic, self._scope
+        message._topic = self._topic
+        message._scope = self._scope
         return message
 
 

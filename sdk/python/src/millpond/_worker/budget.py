@@ -68,7 +68,8 @@ class Subscription:
 
     def may_use_reserve(self) -> bool:
         """Returns whether a reserved slot is free, and this handler or one of its tasks has no job."""
-        budget, used = self.budget, self.running + self.forwarding + self._elsewhere()
+        budget = self.budget
+        used = self.running + self.forwarding + self._elsewhere()
         if self.stuck >= STUCK_MAX or budget.free <= 0:
             return False
         if not (self.has_reserve and self.registration):
@@ -139,7 +140,8 @@ class Budget:
             if queue := one.registration:
                 before = one.is_registered, one.has_reserve
                 wants_reserve = self.allows_reserve and queue.lets_tasks_pass
-                one.is_registered, one.has_reserve = queue.is_applied, queue.is_applied and wants_reserve
+                one.is_registered = queue.is_applied
+                one.has_reserve = queue.is_applied and wants_reserve
                 queue.slots = self._ordinary_slots(one, wants_reserve)
                 has_changed |= before != (one.is_registered, one.has_reserve)
         self.reserve = self._planned_reserve() if any(one.has_reserve for one in self.subscriptions) else 0
@@ -162,14 +164,16 @@ def plan(handlers: Sequence[Sequence[SubscriptionSpec]], options: Options) -> li
 
     Each handler has a subscription on each home of its topic.
     """
-    processes, limit = options.processes, options.concurrency
+    processes = options.processes
+    limit = options.concurrency
     if options.one_job_per_process:
         limit = min(limit or processes, processes)
     shared = Budget(limit or max(_SHARED_SLOTS, _SHARED_SLOTS_PER_PROCESS * processes), is_shared=True)
     stated: defaultdict[str, Budget] = defaultdict(lambda: Budget(0))
     for index in options.choose([homes[0] for homes in handlers]):
         concurrency = handlers[index][0].concurrency
-        slots, is_limited = concurrency or limit or _HANDLER_SLOTS_PER_PROCESS, bool(concurrency or limit)
+        slots = concurrency or limit or _HANDLER_SLOTS_PER_PROCESS
+        is_limited = bool(concurrency or limit)
         turns = Turns() if concurrency and len(handlers[index]) > 1 else None
         for spec in handlers[index]:
             budget = stated[spec.topic.cluster] if concurrency and not limit else shared

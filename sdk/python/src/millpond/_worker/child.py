@@ -160,7 +160,9 @@ async def _serve(
     await app._lifecycle.start(run_sync)
     limited = replace(options, concurrency=options.concurrency or app._concurrency)
     contexts = JobContexts(imported, lambda: review.jobs_per_process(limited) > 1)
-    channel, loop, ended = Channel(pipe), asyncio.get_running_loop(), asyncio.Event()
+    channel = Channel(pipe)
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
     # Handlers are addressed by their index, which must not depend on the order of their registration.
     handlers = sorted(app._handlers, key=lambda handler: str(handler.spec))
     executor = Executor(
@@ -187,7 +189,8 @@ async def _serve(
     specs = [handler.spec for handler in handlers]
     configs = {name: config.resolved() for name, config in app._clusters.configs().items()}
     hooks = bool(app._lifecycle.shutdown), executor.wants_confirmations
-    declared, warnings = app._clusters.declared(), [*review.begin(limited), *contexts.warnings]
+    declared = app._clusters.declared()
+    warnings = [*review.begin(limited), *contexts.warnings]
     channel.send(Manifest(configs, specs, declared, app._concurrency, *hooks, warnings, options, offer_dumps()))
     threading.Thread(target=obey, name="millpond commands", daemon=True).start()
     threading.Thread(target=watch_tasks, name="millpond tasks", daemon=True).start()

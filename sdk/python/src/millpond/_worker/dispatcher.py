@@ -38,7 +38,8 @@ from .saves import Saver
 from .shares import Share
 from .threads import Threads
 
-_SHUTDOWN_INTERRUPT_S, _SHUTDOWN_CLEANUP_S = 3.0, 1.0
+_SHUTDOWN_INTERRUPT_S = 3.0
+_SHUTDOWN_CLEANUP_S = 1.0
 SHUTDOWN_GRACE_S = _SHUTDOWN_INTERRUPT_S + _SHUTDOWN_CLEANUP_S
 _STOP_GRACE_S = 5.0
 _LEASE_KEPT_S_MIN = 30.0  # Or one more processing timeout, if that is longer.
@@ -116,7 +117,8 @@ class Dispatcher:
     def remove_runner(self, runner: Runner, cause: str) -> None:
         """Deals with the jobs of a runner that has ended. `cause` continues the sentence "the worker process ..."."""
         with self._changed:
-            load, unexplained = self._placement.loads.pop(runner), []
+            load = self._placement.loads.pop(runner)
+            unexplained = []
             # If none has started, receiving them may be what has killed the process.
             started = set(filter(runner.has_started, load.jobs)) or set(load.jobs)
             for job in load.jobs.values():
@@ -175,7 +177,9 @@ class Dispatcher:
         """Starts the messages of a take, and gives back those whose slots have gone since it began."""
         with self._changed:
             self._waiting_takes.pop(demand, None)
-            ordinary, share, fitting = [], demand.share, len(taken)
+            ordinary = []
+            share = demand.share
+            fitting = len(taken)
             share.is_crowded = not demand.is_beyond_budget and demand.total <= len(taken) < sum(demand.counts.values())
             if demand.is_beyond_budget:
                 fitting = share.budget.free
@@ -194,7 +198,8 @@ class Dispatcher:
             counts = Counter(lease.subscription for lease in taken)
             admitted = {one: one.admit(count, uses_reserve=one in demand.for_reserve) for one, count in counts.items()}
             for index, lease in enumerate(taken):
-                owner, is_suspect = lease.subscription, lease.message["suspect"]
+                owner = lease.subscription
+                is_suspect = lease.message["suspect"]
                 has_slot = index < fitting and admitted[owner] > 0
                 if self._placement.is_stopping or lease.is_lost or (is_suspect and self._suspect) or not has_slot:
                     self._leases_of(lease).settle(lease, GIVE_BACK)
@@ -243,7 +248,8 @@ class Dispatcher:
                 elif isinstance(report, Hang):
                     _note_hang(job, report)
                 elif report == "alive":
-                    job.probed_at, job.is_held_up = math.inf, job.is_held_up and job.signal is not None
+                    job.probed_at = math.inf
+                    job.is_held_up = job.is_held_up and job.signal is not None
                 elif not job.signal:
                     job.deadline = now() + job.lease.processing_timeout_s
             if any(isinstance(report, Outcome) for _, report in reports):
@@ -366,7 +372,8 @@ class Dispatcher:
                 queue.spec = queue.spec._replace(tasks=(queue.spec.tasks or {}) | report.tasks)
 
     def _demand(self, share: Share) -> Demand | None:
-        loads, is_beyond_budget = self._placement.in_state("open"), _has_only_reserve(share)
+        loads = self._placement.in_state("open")
+        is_beyond_budget = _has_only_reserve(share)
         slots = 1 if is_beyond_budget else share.room(self._takeable)
         total = min(slots, sum(map(self._placement.room, loads)))
         if total <= 0 or self.leases[share.cluster].unsettled >= _UNSETTLED_MAX:
@@ -379,7 +386,8 @@ class Dispatcher:
         counts |= dict.fromkeys(for_reserve, 1)
         if not counts:
             return None
-        total, left_out = min(total, sum(counts.values())), [one for one in share.subscriptions if one not in counts]
+        total = min(total, sum(counts.values()))
+        left_out = [one for one in share.subscriptions if one not in counts]
         return Demand(share, total, counts, left_out, not self._suspect, for_reserve, is_beyond_budget)
 
     def _takeable(self, share: Share) -> dict[Subscription, int]:
@@ -430,7 +438,8 @@ class Dispatcher:
 
     def _mark_stuck(self, load: Load, job: Attempt) -> None:
         subscription = job.lease.subscription
-        job.is_stuck, job.deadline = True, math.inf
+        job.is_stuck = True
+        job.deadline = math.inf
         if job is self._suspect:
             self._suspect = None
         subscription.add_running(job.lease.task, -1)
@@ -472,7 +481,9 @@ class Dispatcher:
 
 def _counts(subscriptions: list[Subscription], loads: list[Load]) -> dict[Subscription, int]:
     """Returns how many jobs each subscription could start in `loads`, without those that could start none."""
-    time, counts, loads = now(), {}, [load for load in loads if load.jobs_left > 0]
+    time = now()
+    counts = {}
+    loads = [load for load in loads if load.jobs_left > 0]
     for one in subscriptions:
         placed = sum(load.counts[one.counted_as] for load in loads) if one.running or one.stuck or one.turns else 0
         count = min(one.room(), one.slots_per_process * len(loads) - placed)
@@ -483,7 +494,8 @@ def _counts(subscriptions: list[Subscription], loads: list[Load]) -> dict[Subscr
 
 def _has_only_reserve(share: Share) -> bool:
     """Returns whether the other slots of its budget are full, and it or a queue has started no job for a while."""
-    budget, time = share.budget, now()
+    budget = share.budget
+    time = now()
     if not budget.room() <= 0 < budget.free or time < share.reserve_opens_at:
         return False
     return time >= budget.reserve_opens_at or any(
@@ -533,7 +545,8 @@ def _blame(lease: Lease, cause: str) -> Outcome:
 
 
 def _signal(load: Load, job: Attempt, reason: SignalReason) -> None:
-    job.signal, job.deadline = reason, now() + _STOP_GRACE_S
+    job.deadline = now() + _STOP_GRACE_S
+    job.signal = reason
     timeout_s = job.lease.processing_timeout_s if reason == "timeout" else 0
     job.interrupt_at = now() + max(_LEASE_KEPT_S_MIN, timeout_s)
     if job.lease.is_cancelled and isinstance(load.runner, JobNotices):

@@ -45,7 +45,8 @@ class Hang(NamedTuple):
     @staticmethod
     def of(stacks: Sequence[Stack], note: str = "") -> "Hang":
         """Reads the source files. `note` is a line that precedes the calls."""
-        calls, texts = [note] if note else [], [f"{note}\n"] if note else []
+        calls = [note] if note else []
+        texts = [f"{note}\n"] if note else []
         calls += [f"  at {one.function} ({one.file}:{one.line})" for one in _calls(stacks)]
         for stack in stacks:
             shown = StackSummary.from_list([FrameSummary(*one) for one in itertools.dropwhile(_is_ours, stack)])

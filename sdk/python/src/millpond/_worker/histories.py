@@ -9,7 +9,8 @@ from .._http import Transport
 from .leases import Lease
 
 _CRASH_SUFFIX = " while it ran only this job"
-_PERIOD_S, _ALLOWANCE_S = 10.0, 0.5
+_PERIOD_S = 10.0
+_ALLOWANCE_S = 0.5
 
 
 def crash_reason(cause: str) -> str:
@@ -26,7 +27,8 @@ class Histories:
         if lease.message["attempt"] == 1:
             return False
         if (started_at := now()) >= self._period_ends_at:
-            self._period_ends_at, self._spent_s = started_at + _PERIOD_S, 0.0
+            self._period_ends_at = started_at + _PERIOD_S
+            self._spent_s = 0.0
         if self._spent_s >= _ALLOWANCE_S:
             return False
         path = f"{lease.subscription.spec.path}/messages/{lease.message['offset']}/explain"

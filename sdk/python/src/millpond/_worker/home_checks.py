@@ -61,7 +61,9 @@ def _look(config: Config, topics: list[str], declared: set[tuple[str, str]], sto
 
 def _warn_of_running(transport: Transport, cluster: str, topic: str, declared: set[tuple[str, str]]) -> None:
     listed = list_all(transport, "/v1/schedules", urlencode({"topic": topic}), retry=False)
-    remedy, prefix, undeclared = f"add {cluster} to also_on of the queue {topic}", name_prefix(topic), []
+    remedy = f"add {cluster} to also_on of the queue {topic}"
+    prefix = name_prefix(topic)
+    undeclared = []
     for name in (one["name"] for one in listed if not one["paused"]):
         if (topic, name) in declared:
             deletion = f"run `millpond schedule delete {name}` there"

@@ -28,7 +28,8 @@ async def work_in_process(
     options: Options,
 ) -> None:
     require_one_kind_of_threads()
-    loop, stopping = asyncio.get_running_loop(), stop or asyncio.Event()
+    loop = asyncio.get_running_loop()
+    stopping = stop or asyncio.Event()
     worker: Worker | None = None
 
     def on_signal() -> None:

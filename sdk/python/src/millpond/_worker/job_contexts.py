@@ -126,7 +126,9 @@ def _take_snapshot(value: object, memo: dict[int, Any], *, stops_at_limit: bool 
     """Makes a deep copy, or raises `ValueError`. Only the whole of a large value tells whether it owns a resource."""
     constants: dict[int, Any] = {}
     # A trial would be too late for an object with a finalizer, because that of its copy could close the original.
-    pending, seen, size = [value], set[int](), 0
+    pending = [value]
+    seen = set[int]()
+    size = 0
     while pending:
         if id(part := pending.pop()) in seen or type(part) in _SCALARS:
             continue

@@ -73,7 +73,8 @@ class Lease:
         """Marks it as lost, after the broker has refused to extend it."""
         if not self.is_lost:
             is_in_time = now() < self.confirmed_at + self.length_ms / 1000
-            self.is_cancelled, self.is_lost = is_in_time and result.get("state") in ("acked", "dead"), True
+            self.is_cancelled = is_in_time and result.get("state") in ("acked", "dead")
+            self.is_lost = True
 
 
 class Settlement(NamedTuple):
@@ -83,7 +84,8 @@ class Settlement(NamedTuple):
     report_bytes: int = 0
 
     def to_item(self) -> Fields:
-        spec, receipt = self.lease.subscription.spec, self.lease.message["receipt"]
+        spec = self.lease.subscription.spec
+        receipt = self.lease.message["receipt"]
         return {"topic": spec.topic.name, "subscription": spec.name, "receipt": receipt, **self.fields}
 
 
@@ -202,7 +204,8 @@ class Leases:
         self.pool.close()
 
     def _conclude(self, settlement: Settlement, result: Fields) -> None:
-        lease, outcome = settlement.lease, settlement.fields["outcome"]
+        lease = settlement.lease
+        outcome = settlement.fields["outcome"]
         if result["settled"] and result.get("state") == "dead" and not lease.is_cancelled:
             self._note_death(lease, outcome, settlement.fields.get("reason", "it was released"))
         if outcome == "give_back":
@@ -337,7 +340,8 @@ class Leases:
         instead = ack_and_publish(self._routes.transport, lease.subscription.spec, lease.message, outcome)
         if instead == "lost":
             # A cancelled job holds its key and its place under a limit until it is settled, which that has not done.
-            lease.is_lost, instead = True, GIVE_BACK
+            lease.is_lost = True
+            instead = GIVE_BACK
         if isinstance(instead, str) and lease.on_end:
             lease.on_end(instead)
         with self._changed:

@@ -22,7 +22,8 @@ from .threads import Threads
 
 _CANCEL_TIMEOUT_S = 5.0
 # With several clusters, a drain waits only this long for a take to end, and for a cluster that confirms nothing.
-_SHORT_CANCEL_TIMEOUT_S, _OUTAGE_S = 1.0, 5.0
+_SHORT_CANCEL_TIMEOUT_S = 1.0
+_OUTAGE_S = 5.0
 
 
 class Link:
@@ -102,7 +103,8 @@ class Link:
         self._dispatcher.follow_registrations()
         self._threads.start("registrar", partial(self._registrar.repeat, self._dispatcher.follow_registrations))
         names = ", ".join(str(one.spec) for share in self._shares for one in share.subscriptions)
-        consumer, slots = self._transport.config.consumer_name(), sum(share.budget.slots for share in self._shares)
+        consumer = self._transport.config.consumer_name()
+        slots = sum(share.budget.slots for share in self._shares)
         log.info("%s is working on %s%s, with %d slots", consumer, names, self._place, slots)
         for thread in [self._threads.start("taker", partial(self._take, taker)) for taker in self._takers]:
             thread.join()

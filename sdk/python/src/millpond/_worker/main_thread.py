@@ -45,7 +45,8 @@ class MainThread:
         """Is `asyncio.to_thread` for the main thread, unless a stuck job occupies that."""
         if self._is_occupied():
             return await asyncio.to_thread(call)
-        future, context = Future[object](), contextvars.copy_context()
+        future = Future[object]()
+        context = contextvars.copy_context()
 
         def resolve() -> Call:
             try:
@@ -60,7 +61,8 @@ class MainThread:
         return threading.current_thread() is not threading.main_thread()
 
     def _run_beside_loop(self, call: Callable[[], Call | None]) -> None:
-        has_returned, is_loop_free = threading.Event(), threading.Event()
+        has_returned = threading.Event()
+        is_loop_free = threading.Event()
 
         def drive() -> Call:
             self._drive(until=has_returned.is_set)

@@ -12,7 +12,8 @@ from .._errors import Error
 from .._http import Transport, log
 from .registration import Registration
 
-_INTERVAL_S, _TIMEOUT_S = 15.0, 5.0
+_INTERVAL_S = 15.0
+_TIMEOUT_S = 5.0
 
 
 def state_used_tasks(transport: Transport, queues: list[Registration]) -> None:

@@ -66,7 +66,8 @@ class Load:
     def interrupt(self, job: Attempt) -> None:
         """Does it only once, because another exception would abort the handler's `finally` blocks."""
         if not job.is_interrupted:
-            job.is_interrupted, job.lease_ends_at = True, now() + job.cleanup_s
+            job.lease_ends_at = now() + job.cleanup_s
+            job.is_interrupted = True
             self.runner.interrupt(job.number)
 
     def uncount(self, job: Attempt) -> None:
@@ -148,7 +149,8 @@ class Placement:
         self._probe_at = time + _PROBE_INTERVAL_S
         for load in self.loads.values():
             missed = [job.probed_at for job in load.jobs.values() if job.probed_at < time]
-            load.is_silent, load.is_blocked = bool(missed), len(missed) > 1 and min(missed) <= time - _BLOCKED_S
+            load.is_silent = bool(missed)
+            load.is_blocked = len(missed) > 1 and min(missed) <= time - _BLOCKED_S
             if load.process and len(missed) < len(load.jobs):
                 for job in load.jobs.values():
                     job.probed_at = min(job.probed_at, time)
@@ -222,7 +224,9 @@ def _has_healthy_job(load: Load) -> bool:
 
 def _assign(load: Load, job: Attempt) -> None:
     job.deadline = now() + job.lease.processing_timeout_s
-    job.is_counted, job.is_held_up, job.probed_at = True, load.is_silent, math.inf
+    job.is_counted = True
+    job.is_held_up = load.is_silent
+    job.probed_at = math.inf
     load.jobs[job.number] = job
     load.counts[job.lease.subscription.counted_as] += 1
     load.jobs_left -= 1

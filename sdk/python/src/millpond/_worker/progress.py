@@ -34,6 +34,7 @@ class ProgressRelay:
 
     def _take(self) -> dict[int, Any]:
         with self._lock:
-            latest, self._latest = self._latest, {}
+            latest = self._latest
+            self._latest = {}
             self._is_running = bool(latest)
             return latest

@@ -27,7 +27,8 @@ _LEAVE_TIMEOUT_S = 0.5
 _PAUSE_S_MIN = 1.0
 _PROBE_S = 10.0
 _WARNING_INTERVAL_S = 60.0
-_START_S, _START_PAUSE_S = 3.0, 0.2
+_START_S = 3.0
+_START_PAUSE_S = 0.2
 _STATED_MAX = 1_000
 
 
@@ -107,7 +108,8 @@ class Registrar:
         self._warnings: dict[Registration, list[str]] = {}
         """Those of each queue's last result. Every heartbeat repeats them."""
         self._is_draining = False
-        self._wake, self._closed = threading.Event(), threading.Event()
+        self._wake = threading.Event()
+        self._closed = threading.Event()
 
     def start(self, stop: threading.Event) -> None:
         """Registers, and briefly waits out a failure. While unregistered, an outage would kill the first jobs."""
@@ -127,7 +129,8 @@ class Registrar:
         """Sends a heartbeat, and the tasks that the broker lacks. It raises no `Error`."""
         if not self._queues:
             return
-        self.due_at, self._failure = now() + _PAUSE_S_MIN, None
+        self.due_at = now() + _PAUSE_S_MIN
+        self._failure = None
         try:
             if self._post() and not self._closed.is_set():
                 self._post()
@@ -208,7 +211,9 @@ class Registrar:
             if result["registered"]:
                 self.id = self._identity["worker"]
                 queue.ignores_except_tasks = bool(result.get("ignores_except_tasks"))
-                queue.is_applied, queue.stated, queue.stated_slots = True, spec.tasks, slots
+                queue.is_applied = True
+                queue.stated = spec.tasks
+                queue.stated_slots = slots
                 if self._logged.pop(queue, None):
                     log.info("%s: the broker now applies the settings of its tasks", spec)
                 self._warn_once(queue, result.get("warnings") or [])
@@ -216,16 +221,21 @@ class Registrar:
                 has_forgotten |= queue.spec.tasks is not spec.tasks
                 self._warn_of_missing(queue, [task for task in waiting if task not in (spec.tasks or ())])
             elif not (error := result.get("error")):
-                queue.stated, has_forgotten = None, True
+                queue.stated = None
+                has_forgotten = True
             elif is_temporary(error):
-                self.due_at, self._failure = now() + _PAUSE_S_MIN, error["message"]
+                self.due_at = now() + _PAUSE_S_MIN
+                self._failure = error["message"]
             elif error["code"] in MISSING:
                 # The takes report this.
-                queue.is_applied, queue.stated = False, None
+                queue.is_applied = False
+                queue.stated = None
             elif queue.states_all:
                 text = "%s: the first job of a task that is not routed here may be overtaken: %s"
                 log.warning(text, spec, error["message"])
-                queue.states_all, queue.stated, has_forgotten = False, None, True
+                queue.states_all = False
+                queue.stated = None
+                has_forgotten = True
             else:
                 self._fall_back(queue, error["message"])
         return has_forgotten
@@ -235,7 +245,8 @@ class Registrar:
         undecided = [queue for queue in self._queues if queue.states_all is None and queue.has_unstated]
         if undecided and whoami(self._transport, _TIMEOUT_S)["api_level"] >= API_LEVEL:
             for queue in undecided:
-                queue.states_all, queue.stated = len(queue.spec.tasks or ()) <= _STATED_MAX, None
+                queue.states_all = len(queue.spec.tasks or ()) <= _STATED_MAX
+                queue.stated = None
 
     def _warn_once(self, queue: Registration, warnings: list[str]) -> None:
         for text in warnings:
@@ -267,7 +278,8 @@ class Registrar:
         has_passed = self.id and not any(queue.stated and queue.stated != queue.spec.tasks for queue in self._queues)
         if error.status == 401 or error.status >= 500 or (error.code is None and has_passed):
             return
-        self.due_at, self._is_route_refused = now() + _PROBE_S, True
+        self.due_at = now() + _PROBE_S
+        self._is_route_refused = True
         cause = f"a proxy must let POST /v1/workers through: {error}" if error.code is None else str(error)
         for queue in self._queues:
             self._fall_back(queue, cause)
@@ -276,11 +288,13 @@ class Registrar:
         if queue.is_applied:
             # With its earlier registration, the worker would never get the jobs of the tasks that it has added since.
             self._leaving.append(queue)
-        queue.is_applied, queue.stated = False, None
+        queue.is_applied = False
+        queue.stated = None
         text = "the broker does not know its tasks, so this worker counts their attempts"
         level = logging.WARNING
         if unapplied := unapplied_settings(queue.spec):
-            text, level = f"{text}, and nothing applies {unapplied}", logging.ERROR
+            text = f"{text}, and nothing applies {unapplied}"
+            level = logging.ERROR
         if self._logged.get(queue) != text:
             self._logged[queue] = text
             log.log(level, "%s: %s; %s", queue.spec, text, cause)

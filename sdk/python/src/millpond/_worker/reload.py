@@ -21,7 +21,8 @@ class Sources:
         """Returns a file that was changed, added or removed since the last result. It may be called often."""
         if (started_at := now()) < self._scan_at:
             return None
-        previous, self._versions = self._versions, _scan()
+        previous = self._versions
+        self._versions = _scan()
         self._scan_at = now() + max(_INTERVAL_S, _PAUSE_PER_SCAN * (now() - started_at))
         return min((path for path, _, _ in previous ^ self._versions), default=None)
 

@@ -36,7 +36,8 @@ class SaveRelay:
         """The future of each ticket. Its operations are atomic."""
 
     def begin(self, number: int, entries: list[Fields]) -> Future[Refusal | None]:
-        ticket, future = next(self._tickets), Future[Refusal | None]()
+        ticket = next(self._tickets)
+        future = Future[Refusal | None]()
         # A task that is cancelled cannot withdraw the request.
         future.set_running_or_notify_cancel()
         self._waiting[ticket] = future
@@ -86,8 +87,10 @@ class Saver:
     def _save(self, lease: Lease, entries: list[Fields], is_wanted: Callable[[], bool]) -> Refusal | None:
         item = {"receipt": lease.message["receipt"], "outcome": "extend", "lease_ms": lease.length_ms, "save": entries}
         request = {"settlements": [lease.subscription.spec.address | item]}
-        timeout_s, closed = response_timeout_s(lease.length_ms), self._leases.closed
-        backoff, proxy_refusals = Backoff(now()), 0
+        timeout_s = response_timeout_s(lease.length_ms)
+        closed = self._leases.closed
+        backoff = Backoff(now())
+        proxy_refusals = 0
         while not lease.is_lost:
             try:
                 [result] = self._routes.settle(request, timeout_s, None)

@@ -13,7 +13,8 @@ from .._clock import now
 from .budget import Budget, Subscription
 
 # A reservation lasts twice as long as the cluster's previous one was needed, within these limits.
-_RESERVATION_S_MIN, _RESERVATION_S_MAX = 0.5, 5.0
+_RESERVATION_S_MIN = 0.5
+_RESERVATION_S_MAX = 5.0
 
 
 @dataclass(eq=False, slots=True)
@@ -49,12 +50,14 @@ class Share:
         return min(room, math.ceil(self.budget.slots / (len(busy) + 1)))
 
     def reserve(self, count: int) -> None:
-        self.reserved, self.reserved_at = count if self.has_backlog else 0, now()
+        self.reserved_at = now()
+        self.reserved = count if self.has_backlog else 0
 
     def expire(self) -> None:
         """Frees the slots of a take that is overdue."""
         if self.reserved and now() >= self.reserved_at + self.reservation_s:
-            self.reserved, self.has_backlog = 0, False
+            self.reserved = 0
+            self.has_backlog = False
             # The cluster may only be slow, and would then never get a slot.
             self.reservation_s = min(2 * self.reservation_s, _RESERVATION_S_MAX)
 
@@ -63,7 +66,8 @@ class Share:
         fitting = max(self.budget.room(), min(self.reserved, self.budget.slots - self.budget.running))
         if self.reserved:
             self.reservation_s = min(max(2 * (now() - self.reserved_at), _RESERVATION_S_MIN), _RESERVATION_S_MAX)
-        self.reserved, self.has_backlog = 0, is_full or taken > fitting
+        self.reserved = 0
+        self.has_backlog = is_full or taken > fitting
         return fitting
 
     def _rank(self) -> tuple[int, float]:

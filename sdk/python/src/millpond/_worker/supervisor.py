@@ -125,7 +125,8 @@ class _Supervisor:
 
     def _read(self, source: ChildProcess) -> None:
         """Runs on a thread of its own. Reports go straight to the dispatcher, and all else to the main thread."""
-        batches, is_accepted = source.channel.receive(), threading.Event()
+        batches = source.channel.receive()
+        is_accepted = threading.Event()
         match next(batches, None):
             case [Manifest() as manifest, *first]:
                 self.events.put(partial(self._on_ready, source, manifest))
@@ -144,7 +145,8 @@ class _Supervisor:
         self.events.put(partial(self._on_end, source))
 
     def _on_ready(self, ready: ChildProcess, manifest: Manifest) -> None:
-        ready.manifest, names = manifest, [str(spec) for spec in manifest.specs]
+        names = [str(spec) for spec in manifest.specs]
+        ready.manifest = manifest
         if not self._worker:
             options = replace(manifest.options, concurrency=manifest.options.concurrency or manifest.concurrency)
             self._handler_names = names
@@ -167,7 +169,8 @@ class _Supervisor:
     def _on_end(self, ended: ChildProcess) -> None:
         self._children.remove(ended)
         self._ended.append(ended)
-        cause, was_meant = ended.reap(), ended.kill_at < math.inf
+        cause = ended.reap()
+        was_meant = ended.kill_at < math.inf
         if not self._worker:
             return self._fail(Error(f"the worker process {cause} while it imported {self._target}"))
         if not was_meant:

@@ -25,9 +25,11 @@ _SAMPLE_WAIT_S = 0.25  # With more subscriptions than fit in a take, each take a
 _WAIT_S = 50.0  # Many proxies cut a request after 60 s.
 _CLUSTER_WAIT_S = 10.0  # A member that answers probes but loses a take is noticed only after the wait.
 _WAIT_S_MIN = 2.0
-_PAUSE_S_MIN, _PAUSE_S_MAX = 0.02, 1.0
+_PAUSE_S_MIN = 0.02
+_PAUSE_S_MAX = 1.0
 _REFUSAL_PAUSE_S = 5.0
-_FIRST_WARNING_S, _WARNING_INTERVAL_S = 1.0, 30.0
+_FIRST_WARNING_S = 1.0
+_WARNING_INTERVAL_S = 30.0
 _GIVE_UP_TIMEOUT_S = 0.5
 
 
@@ -71,7 +73,8 @@ class Taker:
     def _take(self, demand: Demand) -> bool:
         """Makes one take, and returns whether the next may follow at once."""
         self._sequence += 1
-        settlements, started_at = self._leases.claim(), now()
+        settlements = self._leases.claim()
+        started_at = now()
         # Only a response shows that a refusal has ended.
         is_urgent = settlements or demand.is_probe or self._share.has_backlog or self._routes.access.is_refused
         wait_s = 0 if is_urgent else self._wait_s
@@ -92,7 +95,8 @@ class Taker:
             elif not self._routes.access.survives(error):
                 raise
             return False
-        self._received, self._warn_at = self._sequence, None
+        self._received = self._sequence
+        self._warn_at = None
         if response.get("unregistered"):
             self._registrar.hurry()
         taken = self._read(demand, response["subscriptions"])

@@ -18,7 +18,8 @@ def main(*, is_repeat: bool = False) -> int:
     """A child that repeats the command has inherited its directory and its user."""
     for option in [*celery.params, *worker.params] if is_repeat else ():
         if option.name in ("workdir", "uid", "gid"):
-            option.type, option.callback = click.STRING, lambda *_: None
+            option.type = click.STRING
+            option.callback = lambda *_: None
     text = "Seconds for which running jobs may continue after SIGTERM. Default: until they end."
     seconds = click.FloatRange(0, LEASE_S_MAX)
     worker.params.append(click.Option(["--drain-timeout"], type=seconds, default=LEASE_S_MAX, help=text))

@@ -57,7 +57,9 @@ class Application:
         self.pool = options["pool"].__module__.removeprefix("celery.concurrency.")
         if self.pool not in ("prefork", "solo", "thread"):
             raise Unsupported(f"Millpond's worker has no pool {self.pool}; run `celery worker`, without use_worker")
-        self._celery, self._flags, self._given = celery, flags, options
+        self._celery = celery
+        self._flags = flags
+        self._given = options
         self.node = Node(celery, Broker.of_worker(celery), options)
         self.name: str = celery.main or "the application"
 
@@ -87,7 +89,8 @@ class Application:
         return _send_on_thread(signals.worker_shutting_down, on_exit, sender=self.node.hostname, **details)
 
     def set_up_logging(self) -> None:
-        conf, given = self._celery.conf, self._given
+        conf = self._celery.conf
+        given = self._given
         redirection = conf.worker_redirect_stdouts, conf.worker_redirect_stdouts_level
         colorize = False if given.get("no_color") else None
         self._celery.log.setup(given["loglevel"], given["logfile"], *redirection, colorize, self.node.hostname)
@@ -128,7 +131,9 @@ class Application:
         child.run_tied(pipe, marks, __name__, self.options, "INFO")
 
     def _initialize(self) -> None:
-        celery, node, given = self._celery, self.node, self._given
+        celery = self._celery
+        node = self.node
+        given = self._given
         celery.loader.init_worker()
         trace.setup_worker_optimizations(celery, node.hostname)
         signals.celeryd_init.send(sender=node.hostname, instance=node, conf=celery.conf, options=given)
@@ -160,7 +165,8 @@ class Application:
         return 1 if self.pool == "solo" else concurrency
 
     def _options_for(self, served: list[str]) -> Options:
-        has_threads, concurrency = self.pool == "thread", self.node.concurrency
+        has_threads = self.pool == "thread"
+        concurrency = self.node.concurrency
         return Options(
             drain_timeout_s=0 if os.environ.get("REMAP_SIGTERM") == "SIGQUIT" else self._given["drain_timeout"],
             concurrency=concurrency,

@@ -106,7 +106,9 @@ class Backend(KeyValueStoreBackend):
         **_: object,
     ) -> Any:
         """Polls often at first, so that a short job does not cost a whole `interval`."""
-        started_at, pause_s, seen = now(), _FIRST_PAUSE_S, None
+        started_at = now()
+        pause_s = _FIRST_PAUSE_S
+        seen = None
         while True:
             meta = self.get_task_meta(result.id)
             if on_message and meta["status"] != states.PENDING and seen != (seen := repr(meta)):

@@ -24,7 +24,8 @@ OPTIONS = (*_CLIENT_OPTIONS, "priorities", "queues", "rerun_lost_jobs")
 # Celery fails a job that cannot store its result or send its successor, so a worker waits longer than a web server.
 _PATIENCE = {"send_timeout": 600, "fail_fast": False}
 _PORT = 7480
-_BROKERS_MAX, _TOPICS_MAX = 32, 1_000
+_BROKERS_MAX = 32
+_TOPICS_MAX = 1_000
 _URL_FORM = "millpond://[:TOKEN@]HOST[:PORT][/PREFIX], or millponds:// for TLS"
 
 
@@ -37,7 +38,8 @@ class Broker:
     """The options that hold in this process, whatever the application says."""
 
     def __init__(self, urls: Sequence[str], options: Mapping[str, Any]) -> None:
-        self.urls, self.options = list(urls), dict(options)
+        self.urls = list(urls)
+        self.options = dict(options)
         members = [_parse(url) for url in urls]
         _, token, prefix = members[0]
         self.prefix = f"{_as_name(prefix)}." if prefix else ""
@@ -127,7 +129,9 @@ def _parse(url: str) -> tuple[str | None, str | None, str]:
     """Returns the address of the API, the token and the prefix. Its errors do not quote the URL, which is a secret."""
     try:
         parts = urlsplit(url)
-        scheme, host, port = SCHEMES[parts.scheme], parts.hostname, parts.port
+        scheme = SCHEMES[parts.scheme]
+        host = parts.hostname
+        port = parts.port
     except (KeyError, ValueError):
         raise Error(f"the broker's URL must have the form {_URL_FORM}") from None
     if parts.query or parts.fragment or parts.username or (not host and (port or scheme == "https")):

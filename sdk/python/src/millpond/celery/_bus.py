@@ -26,14 +26,20 @@ from .._topic import Topic
 from . import _unread
 from ._broker import Broker
 
-COMMANDS, REPLIES, EVENTS = "celery.bus.commands", "celery.bus.replies", "celery.bus.events"
-LIFE_S, TIMEOUT_S, WAIT_S_MAX = 300, 5.0, 10.0
+COMMANDS = "celery.bus.commands"
+REPLIES = "celery.bus.replies"
+EVENTS = "celery.bus.events"
+LIFE_S = 300
+TIMEOUT_S = 5.0
+WAIT_S_MAX = 10.0
 MESSAGE_BYTES_MAX = 4 << 20
 MONITOR_INTERVAL_S = 5.0
 """A monitor asks for a heartbeat this often. Workers send none unless one does, because each costs a write."""
 
 _WAKEUPS = "celery.bus.wakeups"
-_TOPIC_BYTES_MAX, _UNSENT_BYTES_MAX, _BATCH_BYTES_MAX = 64 << 20, 16 << 20, 256 << 10
+_TOPIC_BYTES_MAX = 64 << 20
+_UNSENT_BYTES_MAX = 16 << 20
+_BATCH_BYTES_MAX = 256 << 10
 _PAGE = 500
 _PAUSE_S = 0.1
 _SENDERS_MAX = 32
@@ -91,7 +97,8 @@ def cancel(broker: Broker, name: str, subscription: str, offset: int) -> None:
 
 class Reader:
     def __init__(self, broker: Broker, name: str) -> None:
-        self._broker, self._name = broker, name
+        self._broker = broker
+        self._name = name
         self.start = self._next = end_of(broker, name) or 0
 
     def read(self, wait_s: float) -> list[tuple[bytes, Fields]]:
@@ -107,10 +114,8 @@ class Reader:
         return list(self._decoded(page))
 
     def _page(self) -> list[Fields]:
-        path, query = (
-            f"{topic_path(self._broker.topic_name(self._name))}/messages",
-            {"from": self._next, "limit": _PAGE},
-        )
+        path = f"{topic_path(self._broker.topic_name(self._name))}/messages"
+        query = {"from": self._next, "limit": _PAGE}
         try:
             page = self._broker.get(path, query, deadline=now() + TIMEOUT_S)
         except Refused as error:
@@ -122,7 +127,8 @@ class Reader:
 
     def _wait(self, wait_s: float) -> bool:
         sought = {"topic": self._broker.topic_name(_WAKEUPS), "idempotency_key": f"{self._name} {self._next}"}
-        request, limit_s = {"messages": [sought], "wait_ms": max(round(1000 * wait_s), 1)}, wait_s + TIMEOUT_S
+        request = {"messages": [sought], "wait_ms": max(round(1000 * wait_s), 1)}
+        limit_s = wait_s + TIMEOUT_S
         response = self._broker.post("/v1/messages/state", request, deadline=now() + limit_s, timeout_s=limit_s)
         return bool(response["results"])
 

@@ -20,7 +20,8 @@ _REPORTS = (
     *("active", "active_queues", "clock", "heartbeat", "ping", "query_task", "registered", "reserved", "revoked"),
     *("scheduled", "stats", "dump_active", "dump_reserved", "dump_revoked", "dump_schedule", "dump_tasks"),
 )
-_APPROVALS, _SUBSCRIPTION = "celery.bus.approvals", "admin"
+_APPROVALS = "celery.bus.approvals"
+_SUBSCRIPTION = "admin"
 _SEEN_MAX = 100_000
 
 
@@ -70,7 +71,8 @@ class Listener:
         return self._unchecked.popleft()[0], is_approved, self._read_at
 
     def _is_approved(self, payload: bytes, message: Fields) -> bool:
-        first, digest = message.get("approved_from"), _digest(payload)
+        first = message.get("approved_from")
+        digest = _digest(payload)
         if not isinstance(first, int) or first < self._reader.start or digest in self._seen:
             return False
         sought = {

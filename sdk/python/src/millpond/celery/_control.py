@@ -30,7 +30,8 @@ SIGNAL_HEADER = "celery-signal"
 OWN_WORKER = " in Celery's worker"
 """Ends the name of the library in the registration of such a worker."""
 
-_POLL_S, _PING_S = 0.05, 5.0
+_POLL_S = 0.05
+_PING_S = 5.0
 _REPLACEMENTS = {
     "active": "`millpond task running` or GET /v1/running",
     "reserved": "`millpond message list QUEUE run --state ready`",
@@ -50,7 +51,8 @@ _REPLACEMENTS = {
 
 def execute(app: Any, broker: Broker, command: Fields, message: Fields) -> tuple[list[Fields], Reader | None]:
     """Returns the replies that are known at once, and a reader for the others. `message` is the encoded command."""
-    method, reply = command.get("method", ""), _apply(app, broker, command)
+    method = command.get("method", "")
+    reply = _apply(app, broker, command)
     # Celery sends the last two by itself, when a monitor starts, or a worker that drains another broker.
     may_go_unheard = bool(reply) or method in ("heartbeat", "hello")
     needs_workers = (reply and command.get("ticket")) or not may_go_unheard
@@ -61,11 +63,13 @@ def execute(app: Any, broker: Broker, command: Fields, message: Fields) -> tuple
         replacement = _REPLACEMENTS.get(method, "Millpond's console or `millpond task list`")
         raise Unsupported(f"only Celery's own worker has the command {method!r}; with Millpond's, use {replacement}")
     try:
-        reader, silent = _commands.send(broker, command, message), [name for name in workers if not workers[name]]
+        reader = _commands.send(broker, command, message)
+        silent = [name for name in workers if not workers[name]]
     except Refused as error:
         if error.status != 403 or not may_go_unheard:
             raise
-        reader, silent = None, list(workers)
+        reader = None
+        silent = list(workers)
     return [{name: {"ok": reply}} for name in sorted(silent) if reply], reader
 
 
@@ -162,7 +166,8 @@ def _cancel(app: Any, broker: Broker, job: Fields, signum: int | None) -> str:
     if not job["subscriptions"]:
         _subscribe(app, broker, job["topic"])
     path = f"{subscription_path(job['topic'], SUBSCRIPTION)}/messages/edit"
-    edit, headers = {"action": "cancel", "offsets": [job["offset"]]}, {TASK_HEADER: broker.prefix + REVOKED_TASK}
+    edit = {"action": "cancel", "offsets": [job["offset"]]}
+    headers = {TASK_HEADER: broker.prefix + REVOKED_TASK}
     result: str = broker.post(path, edit)["results"][0]["result"]
     # SIGUSR1 only raises SoftTimeLimitExceeded in the job.
     if result == "leased" and signum not in (None, _revocations.SOFT_SIGNAL) and not _is_in_own_worker(broker, job):
@@ -189,7 +194,8 @@ def _subscribe(app: Any, broker: Broker, topic: str) -> None:
 
 def _workers(broker: Broker) -> Iterator[tuple[str, bool]]:
     """Yields the name of each live worker, and whether it is Celery's own."""
-    skip, deadline = 0, now() + _PING_S
+    skip = 0
+    deadline = now() + _PING_S
     while workers := broker.get("/v1/workers", {"task": broker.prefix + REVOKED_TASK, "skip": skip}, deadline=deadline)[
         "workers"
     ]:

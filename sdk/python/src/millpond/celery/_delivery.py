@@ -31,7 +31,9 @@ _POSTPONE = Outcome(RELEASE.fields | {"delay_ms": 30_000})
 
 class Delivery:
     def __init__(self, node: Node, job: Job[bytes], envelope: Envelope) -> None:
-        self._node, self._job, self._envelope = node, job, envelope
+        self._node = node
+        self._job = job
+        self._envelope = envelope
         self._messages_path = f"{subscription_path(job.topic, job.subscription)}/messages"
         self.start_record: str | None = None
         """The key under which its start is recorded, if it must not run twice."""

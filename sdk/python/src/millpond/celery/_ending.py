@@ -43,7 +43,9 @@ class Ending:
     """A context manager around the tracer, during which the transport holds the job's retries back."""
 
     def __init__(self, node: Node, job: Job[bytes], envelope: Envelope) -> None:
-        self._node, self._job, self._headers = node, job, envelope.headers
+        self._node = node
+        self._job = job
+        self._headers = envelope.headers
         self._task = node.app.tasks[envelope.headers["task"]]
         self._running = Running(node.broker, envelope)
 
@@ -90,7 +92,8 @@ class Ending:
         return Outcome(ACK.fields | {"result": result})
 
     def _retry(self, raised: BaseException) -> Outcome:
-        job, retries = self._job, self._running.retries
+        job = self._job
+        retries = self._running.retries
         if not isinstance(raised, Retry):
             return self._wait_out(raised)
         error = raised.exc or raised.__context__

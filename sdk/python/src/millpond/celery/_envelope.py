@@ -50,7 +50,9 @@ class Envelope:
         fields = json.loads(payload or b"{}")
         if not isinstance(fields, dict) or fields.keys() - {"args", "kwargs", "celery"}:
             raise ValueError('the payload of a Celery task must have the form {"args": [...], "kwargs": {...}}')
-        own, args, kwargs = fields.get("celery", {}), fields.get("args", []), fields.get("kwargs", {})
+        own = fields.get("celery", {})
+        args = fields.get("args", [])
+        kwargs = fields.get("kwargs", {})
         if accepted is not None and (kind := own.get("content_type", _JSON)) not in accepted:
             raise ContentDisallowed(f"the job's format {kind!r} is not in accept_content")
         metadata = [own.get("headers", {}), own.get("properties", {})]
@@ -71,7 +73,8 @@ class Envelope:
         if self.content_type == _JSON and not self.is_masked and not self.headers.get("compression"):
             args, kwargs, own["canvas"] = json.loads(self.body)
         else:
-            args, kwargs = self.headers.get("argsrepr"), self.headers.get("kwargsrepr")
+            args = self.headers.get("argsrepr")
+            kwargs = self.headers.get("kwargsrepr")
             own |= {"content_type": self.content_type, "content_encoding": self.content_encoding}
             own |= {"masked": self.is_masked, "body": base64.b64encode(self.body).decode()}
         fields = {"args": args, "kwargs": kwargs, "celery": own}
@@ -103,7 +106,8 @@ class Send:
         if unknown := self.own.keys() - _OWN_OPTIONS:
             raise TypeError(f"the option millpond has no {min(unknown)!r}, only {', '.join(_OWN_OPTIONS)}")
         given = self.envelope.headers
-        task, id = given["task"], str(given["id"])
+        task = given["task"]
+        id = str(given["id"])
         headers = {name: given[name] for name in _TRACE_HEADERS if isinstance(given.get(name), str)}
         headers |= {**self.own.get("headers", {}), TASK_HEADER: task, ID_HEADER: id}
         if prefix:

@@ -112,7 +112,8 @@ class _Info(trace.TraceInfo):
     def handle_error_state(self, task: Any, req: Any, **options: Any) -> Any:
         if self.state != states.FAILURE or not is_outage(task, self.retval):
             return super().handle_error_state(task, req, **options)
-        self.state, info = states.RETRY, ExceptionInfo()
+        info = ExceptionInfo()
+        self.state = states.RETRY
         if not (task.ignore_result or req.ignore_result) or task.store_errors_even_if_ignored:
             task.backend.mark_as_retry(req.id, self.retval, info.traceback, request=req)
         return info
@@ -134,7 +135,8 @@ def is_outage(task: Any, error: BaseException) -> bool:
 
 def report_failure(request: Any, error: Exception) -> None:
     """Stores the result and calls the callbacks for a failure that the tracer has not seen."""
-    task, context = request.task, request._context
+    task = request.task
+    context = request._context
     task.request_stack.push(context)
     try:
         raise error

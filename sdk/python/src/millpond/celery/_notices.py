@@ -15,7 +15,8 @@ from ._internals import changes
 from ._node import Node
 from ._routes import is_broadcast
 
-OLDEST, NEWEST = (5, 3), (5, 7)
+OLDEST = (5, 3)
+NEWEST = (5, 7)
 
 _NO_EVENTS = "only Celery's own worker sends events"
 _NO_PREFETCH = "a worker takes jobs only for its free slots"

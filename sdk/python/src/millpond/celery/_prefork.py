@@ -20,7 +20,8 @@ class Prefork(Host):
         self._shutting_down: threading.Thread | None = None
 
     def run(self) -> None:
-        application, node = self._application, self._application.node
+        application = self._application
+        node = self._application.node
         application.load()
         with ExitStack() as stack:
             if pidfile := node.options.get("pidfile"):

@@ -11,7 +11,9 @@ _REPR_CHARS_MAX = 1_024
 
 
 def to_protocol2(message: Fields) -> Fields:
-    body, headers, kind = message["body"], dict(message["headers"]), message["content-type"]
+    body = message["body"]
+    headers = dict(message["headers"])
+    kind = message["content-type"]
     if method := headers.pop("compression", None):
         body = compression.decompress(body, method)
     # This process has just serialized it.
@@ -20,7 +22,8 @@ def to_protocol2(message: Fields) -> Fields:
         raise Unsupported(
             "Millpond carries only Celery's tasks, commands and events; for other messages, use App.topic"
         )
-    args, kwargs = fields.pop("args", None) or [], fields.pop("kwargs", None) or {}
+    args = fields.pop("args", None) or []
+    kwargs = fields.pop("kwargs", None) or {}
     canvas = {name: fields.pop(name, None) for name in _CANVAS}
     fields.setdefault("group", fields.pop("taskset", None))
     fields.pop("utc", None)

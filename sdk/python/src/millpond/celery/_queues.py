@@ -41,9 +41,11 @@ def build(node: Node, consumed: list[str], kind: type[Delivery]) -> tuple[App, l
 
     The other queues are declared too, so that the broker reports jobs that no worker takes.
     """
-    celery, broker = node.app, node.broker
+    celery = node.app
+    broker = node.broker
     connection = {name: value for name, value in broker.arguments.items() if name not in broker.overrides}
-    app, served = App(**connection, consumer=node.hostname), []
+    app = App(**connection, consumer=node.hostname)
+    served = []
     limits = {str(name): limits_of(node, task) for name, task in celery.tasks.items()}
     usual = {str(name): broker.topic_name(usual_queue(celery, task)) for name, task in celery.tasks.items()}
     queues: dict[str, str] = {}

@@ -20,7 +20,8 @@ RETRY_CODE = 75
 FAILURE_CODE = 70
 """The code of a final failure whose callbacks have run. It is EX_SOFTWARE."""
 
-_ATTEMPTS_MAX, _ATTEMPTS_IF_ENDLESS = 100, 16
+_ATTEMPTS_MAX = 100
+_ATTEMPTS_IF_ENDLESS = 16
 # These describe one send, and not the job.
 _VOLATILE = {"retries", "eta", "argsrepr", "kwargsrepr", "origin", "lang", "root_id", "parent_id", "ignore_result"}
 _TRACING = ("sentry-", "baggage", "traceparent", "tracestate", "x-datadog-")
@@ -37,7 +38,8 @@ class Running:
 
     def holds_back(self, broker: Broker, send: Send) -> bool:
         """Keeps a send until the job ends, if it is the job's retry."""
-        old, new = self.envelope.headers, send.envelope.headers
+        old = self.envelope.headers
+        new = send.envelope.headers
         is_retry = (new["task"], new["id"], new.get("retries")) == (old["task"], old["id"], old["retries"] + 1)
         if not (is_retry and self.is_open and broker is self.broker):
             return False

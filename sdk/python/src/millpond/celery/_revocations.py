@@ -27,8 +27,10 @@ POLL_S = 1.0
 SOFT_SIGNAL = Signals.__members__.get("SIGUSR1")
 """Raises `SoftTimeLimitExceeded` in a job. Windows lacks it."""
 _TOPIC = "celery.revoked"
-_LIFE_S, _ENTRIES_MAX = 3 * 3600, 50_000
-_PAGE, _TIMEOUT_S = 1_000, 2.0
+_LIFE_S = 3 * 3600
+_ENTRIES_MAX = 50_000
+_PAGE = 1_000
+_TIMEOUT_S = 2.0
 
 
 class Revocation(NamedTuple):

@@ -53,7 +53,8 @@ class Run(Delivery):
         return outcome
 
     def _trace(self) -> Outcome:
-        node, request = self._node, self._request
+        node = self._node
+        request = self._request
         self._announce_start()
         call = partial(node.tracer(self._task.name), request.id, request.args, request.kwargs, request.request_dict)
         with Ending(node, self._job, self._envelope) as ending:

@@ -123,7 +123,8 @@ class _Single(Host):
         if self._template:
             return self._template.fork(pipe)
         self._count_child()
-        context, child = multiprocessing.get_context("spawn"), self._child(pipe)
+        context = multiprocessing.get_context("spawn")
+        child = self._child(pipe)
         process = context.Process(target=child.repeat, args=(self._setup.argv, os.getpid()), name="MainProcess")
         process.start()
         return process
@@ -167,14 +168,18 @@ class _Child:
 
     def __init__(self, pipe: Pipe, marks: StartMarks, link: Any, *, is_first: bool) -> None:
         """`link` becomes readable when the worker stops, and takes the exit code with which a receiver stops it."""
-        self._pipe, self._marks, self._link, self._is_first = pipe, marks, link, is_first
+        self._pipe = pipe
+        self._marks = marks
+        self._link = link
+        self._is_first = is_first
 
     def repeat(self, argv: list[str], supervisor_pid: int) -> None:
         """Runs the command line, which leads to `serve`."""
         tie_to_supervisor(self._pipe, supervisor_pid)
         # The application may choose its own.
         multiprocessing.set_start_method(None, force=True)
-        _Child.current, sys.argv = self, argv
+        _Child.current = self
+        sys.argv = argv
         sys.exit(importlib.import_module("millpond.celery.__main__").main(is_repeat=True))
 
     def serve(self, application: Application) -> None:

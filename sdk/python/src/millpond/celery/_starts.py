@@ -40,7 +40,8 @@ def record(broker: Broker, job: Job[bytes], after: str = "") -> Start:
 
     `after` is the time of the job's last outcome, if it has returned since. Each has its own records.
     """
-    topic, nonce = broker.topic_name(_TOPIC), secrets.token_hex(8).encode()
+    topic = broker.topic_name(_TOPIC)
+    nonce = secrets.token_hex(8).encode()
     key = f"{job.id} {job.attempt} {after}".rstrip()
     while (sent := broker.queue(topic).send(nonce, idempotency_key=key)).duplicate and _is_withdrawn(broker, key):
         key = f"{job.id} follows {sent.offset}"

@@ -20,9 +20,11 @@ from .._messages import Fields, read_bytes
 from .._topic import Topic
 from ._broker import Broker
 
-_SLOTS, _WINDOW_S = 8, 1
+_SLOTS = 8
+_WINDOW_S = 1
 _LOOKUPS_MAX = 1_000
-_PAUSE_S, _BUSY_S_MAX = 0.1, 30.0
+_PAUSE_S = 0.1
+_BUSY_S_MAX = 30.0
 _PACE_S = 0.25
 _LIFE_S_MAX = 3650 * 86_400
 
@@ -89,7 +91,8 @@ class Store:
         return paced.value if (paced := self._paced.get(key)) else None
 
     def _publish(self, key: bytes, value: bytes) -> None:
-        slots, deadline = _slots_of(key), now() + _BUSY_S_MAX
+        slots = _slots_of(key)
+        deadline = now() + _BUSY_S_MAX
         while now() < deadline:
             for _ in slots:
                 if not self._topic.send(value, idempotency_key=slots[next(self._turns) % _SLOTS]).duplicate:

@@ -89,7 +89,9 @@ class Forked:
 
 class _Server:
     def __init__(self, requests: socket.socket, run_child: RunChild, before_fork: Callable[[], object]) -> None:
-        self._requests, self._run_child, self._before_fork = requests, run_child, before_fork
+        self._requests = requests
+        self._run_child = run_child
+        self._before_fork = before_fork
         self._pid = os.getpid()
         self._children: dict[int, tuple[int, int]] = {}
         """The status pipe and the index of each process ID."""

@@ -41,7 +41,8 @@ from ._retries import running
 
 _MAILBOX = ".pidbox"
 _SHARED_WAIT_S = 0.1
-_CONNECT_TIMEOUT_S, _NO_RETRY_TIMEOUT_S = 4.0, 2.0
+_CONNECT_TIMEOUT_S = 4.0
+_NO_RETRY_TIMEOUT_S = 2.0
 
 
 class _ThreadState(threading.local):
@@ -126,7 +127,8 @@ class Channel(virtual.Channel):
         super().basic_consume(queue, *arguments, **options)
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        transport, queue = self.connection, self._tag_to_queue.get(consumer_tag)
+        transport = self.connection
+        queue = self._tag_to_queue.get(consumer_tag)
         super().basic_cancel(consumer_tag)
         if queue and not transport.inboxes.pop(queue, None) and transport.feed and transport.feed.serves(self):
             transport.feed.replan()
@@ -157,8 +159,11 @@ class Channel(virtual.Channel):
             return 0 if queue.endswith(_MAILBOX) else _control.purge(self.connection.app, self.connection.broker, queue)
 
     def _publish_task(self, message: Fields, exchange: str, routing_key: str, is_masked: bool) -> None:
-        app, broker, job = self.connection.app, self.connection.broker_for_send(), running.get()
-        headers, body = message["headers"], ensure_bytes(message["body"])
+        app = self.connection.app
+        broker = self.connection.broker_for_send()
+        job = running.get()
+        headers = message["headers"]
+        body = ensure_bytes(message["body"])
         properties = message["properties"] | {"delivery_info": {"exchange": exchange, "routing_key": routing_key}}
         envelope = Envelope(headers, properties, body, message["content-type"], message["content-encoding"], is_masked)
         for queue in self._route(exchange, routing_key):
@@ -282,7 +287,8 @@ class Transport(virtual.Transport):
 
     def rabbitmq_max(self, queue: str) -> int | None:
         """Returns a queue's highest priority, or None if its priorities are those of Redis."""
-        order, maximum = self.client.transport_options.get("priorities"), self.priority_maxima.get(queue)
+        order = self.client.transport_options.get("priorities")
+        maximum = self.priority_maxima.get(queue)
         if order not in (None, "redis", "rabbitmq"):
             raise ValueError(f'the transport option priorities must be "redis" or "rabbitmq", not {order!r}')
         return None if order == "redis" else maximum or (9 if order else None)
@@ -303,11 +309,13 @@ def _wants_retry() -> bool:
 
 def _is_masked(app: Any, headers: Fields) -> bool:
     """Returns whether the application has replaced Celery's text for the arguments. In doubt, it has."""
-    (noted, body), _thread.sending = _thread.sending, (None, None)
+    noted, body = _thread.sending
+    _thread.sending = (None, None)
     if noted is not headers:
         return True
     levels = app.conf.get("task_repr_maxlevels", 3)
-    args, kwargs = saferepr(body[0], app.amqp.argsrepr_maxsize, levels), headers.get("kwargsrepr")
+    args = saferepr(body[0], app.amqp.argsrepr_maxsize, levels)
+    kwargs = headers.get("kwargsrepr")
     return bool(headers.get("argsrepr") != args or kwargs != saferepr(body[1], app.amqp.kwargsrepr_maxsize, levels))
 
 

@@ -6,7 +6,8 @@ from .._app import App
 from .._handler import Handler
 from .._topic import Topic
 
-SUBSCRIPTION, HEADER = "keep", "celery-never"
+SUBSCRIPTION = "keep"
+HEADER = "celery-never"
 
 
 def keep_unread(app: App, topic: Topic[Any], *, must_finish: bool = False) -> None:

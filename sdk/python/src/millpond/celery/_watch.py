@@ -111,7 +111,8 @@ class Watch:
     def _on_signal(self, *_: object) -> None:
         # The exception belongs to the job, so a late signal cannot hit the next one.
         if (job := self._job) and (pending := job.pending):
-            job.pending, job.raised = None, pending()
+            job.raised = pending()
+            job.pending = None
             raise job.raised
 
     def _enforce_limits(self) -> None:

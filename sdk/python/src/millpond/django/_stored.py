@@ -39,7 +39,8 @@ def find_job(scope: Scope, id: str) -> StoredJob | None:
     if summary["state"] in ("unknown", "forgotten"):
         return None
     if scope.client.recording:
-        message, runs = summary["message"], _runs(summary, _recorded_explanation(summary))
+        message = summary["message"]
+        runs = _runs(summary, _recorded_explanation(summary))
     elif message := _message(transport := handle._scope.client.transport, summary):
         runs = _runs(summary, _explanation(transport, summary))
     else:

@@ -173,7 +173,8 @@ class MillpondBackend(_BaseBackend):  # type: ignore[misc]
         bound = known._arguments.unbind(known._arguments.decode(job.payload))
         task = _as_sent(self, _definitions[known.name], queue_name)
         result = _result(task, id, bound.args, bound.kwargs, enqueued_at=_local(job.enqueued_at))
-        summary, state = job.summary, job.summary["state"]
+        summary = job.summary
+        state = job.summary["state"]
         starts = [_local(run.started_at) for run in job.runs if run.started_at]
         finished_at = summary.get("finished_at") and _local(datetime.fromisoformat(summary["finished_at"]))
         status = getattr(_Status, _STATUS_NAMES.get(state, "READY"))
@@ -261,7 +262,8 @@ class _Attempt:
     def __init__(self, backend: MillpondBackend, task: Any, job: Job[Values], bound: Call) -> None:
         started_at = timezone.now()
         enqueued_at = _local(job.published_at)
-        self._sender, self._job = type(backend), job
+        self._sender = type(backend)
+        self._job = job
         self._result = _result(task, job.idempotency_key or job.id, bound.args, bound.kwargs, enqueued_at=enqueued_at)
         _set(self._result, status=_Status.RUNNING, started_at=started_at, last_attempted_at=started_at)
         # Django counts the attempts by this list. A job does not say who ran the earlier ones.
@@ -271,7 +273,8 @@ class _Attempt:
         _signals.task_started.send_robust(self._sender, task_result=self._result)
 
     def call(self) -> Any:
-        task, result = self._result.task, self._result
+        task = self._result.task
+        result = self._result
         context = [_base.TaskContext(task_result=result)] if task.takes_context else []
         return task.func(*context, *result.args, **result.kwargs)
 
@@ -295,14 +298,16 @@ class _Attempt:
 
     def fail(self, error: BaseException) -> None:
         """Reports only a final failure. A task that will run again has not finished."""
-        verdict, reason = verdict_of(error), self._job.signal.reason
+        verdict = verdict_of(error)
+        reason = self._job.signal.reason
         if isinstance(verdict, Reject) and not reason:
             self._die(error)
         elif reason == "timeout" if reason else not isinstance(verdict, Release):
             self._job._if_failure_is_fatal(partial(self._die, error))
 
     def _die(self, error: BaseException) -> None:
-        path, text = f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exception(error)
+        path = f"{type(error).__module__}.{type(error).__qualname__}"
+        text = traceback.format_exception(error)
         self._result.errors.append(_base.TaskError(exception_class_path=path, traceback="".join(text)))
         self._finish(_Status.FAILED)
 

@@ -28,7 +28,8 @@ export function destinationField({ isDeleted }) {
 /** @type {(target: Target, after?: () => void) => void} */
 export function redrive(target, after) {
   const { sub, offsets, conditions, parts } = target;
-  const [countForOne, countForAll] = [counter("redrive", target), counter("redrive_to_topic", target)];
+  const countForOne = counter("redrive", target);
+  const countForAll = counter("redrive_to_topic", target);
   let bound = boundOf({ matched: 0, skipped: 0 });
   openAction({
     title: "Redrive dead letters",
@@ -114,7 +115,8 @@ export function exportLetters({ sub, conditions }) {
     command: () => `${command("dead-letters export", [sub.topic, sub.name], flagsOf(conditions))} > ${quote(file)}`,
     async run(_, { signal, report }) {
       const parts = [];
-      let [lines, bytes] = [0, 0];
+      let lines = 0;
+      let bytes = 0;
       for (let query = /** @type {Query | null} */ (conditions); query;) {
         const { items: text, next } = await getPage(subscriptionPath(sub, "dead", "export"), query, signal);
         parts.push(new Blob([text]));

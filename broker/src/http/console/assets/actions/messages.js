@@ -65,7 +65,8 @@ export function editMessages(action, target, options) {
       return { matched: chosen.length, skipped: offsets.length - chosen.length, parts: reached, chosen };
     };
   };
-  const [countWaiting, countWithRunning] = [counter(undefined), counter(true)];
+  const countWaiting = counter(undefined);
+  const countWithRunning = counter(true);
   const adverb = action.startsWith("run_") ? action.replace("run_", " ") : "";
   /** The fields that limit the request to the messages that the dialog has counted. */
   let bound = {};

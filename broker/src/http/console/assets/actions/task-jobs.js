@@ -58,7 +58,8 @@ export function retryFailures(task, typed = {}) {
             rate: entered.rate || null,
           }),
     async preview(entered, work) {
-      const [{ state, waiting, rate }, period] = [entered, periodOf(entered)];
+      const { state, waiting, rate } = entered;
+      const period = periodOf(entered);
       const isDead = state === "dead";
       if (rate && !isDead) throw new Error("a rate applies only to dead jobs; limit the task instead");
       const runNow = bulkAction(task, "messages", { action: "run_now", state: "retrying" }, period);
@@ -106,7 +107,8 @@ export function cancelJobs(task, typed = {}) {
     fields: [stateField(UNFINISHED, "cancelled", typed), ...periodFields("Sent", typed)],
     command: (entered) => commandOf("cancel", task, entered, { state: entered.state !== WAITING && entered.state }),
     async preview(entered, work) {
-      const [states, period] = [entered.state.split(","), periodOf(entered)];
+      const states = entered.state.split(",");
+      const period = periodOf(entered);
       /** @type {Part[]} */
       const counted = [];
       for (const state of states) {
@@ -140,7 +142,8 @@ export function removeJobs(task, typed = {}) {
     fields: [stateField(FINISHED, "removed", typed), ...periodFields("Ended", typed)],
     command: (entered) => commandOf("remove-jobs", task, entered, { state: entered.state }),
     async preview(entered, work) {
-      const [{ state }, period] = [entered, periodOf(entered)];
+      const { state } = entered;
+      const period = periodOf(entered);
       // The dead jobs that are already without a dead letter go first, so the later erasure finds only the counted ones.
       const counted =
         state in OUTCOMES_OF

@@ -74,7 +74,9 @@ export function valueLoader({ isPoll, signal }) {
 
 /** @type {(load: Parameters<Visit["latest"]>[1], subject?: string, previous?: Entry) => Entry} */
 function start(load, subject, previous) {
-  const [loadedAt, startedAt, loading] = [Date.now(), performance.now(), new AbortController()];
+  const loadedAt = Date.now();
+  const startedAt = performance.now();
+  const loading = new AbortController();
   /** @type {Omit<Entry, "done">} */
   const entry = {
     loading,

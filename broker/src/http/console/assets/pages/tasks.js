@@ -87,7 +87,8 @@ function totals(tasks, { topic, subscription }) {
   const sum = (/** @type {(task: Task) => Int} */ of) => tasks.reduce((total, task) => total + Number(of(task)), 0);
   const sorted = (/** @type {string} */ sort) => hrefWith({ sort, skip: null });
   const period = span() === "day" ? "24h" : "1h";
-  const [failed, dead] = [sum(({ recent }) => recent.failed), sum((task) => task.dead)];
+  const failed = sum(({ recent }) => recent.failed);
+  const dead = sum((task) => task.dead);
   return stats([
     { label: "Tasks", value: count(sum(({ task }) => Number(task !== null))) },
     { label: `Succeeded (${period})`, value: count(sum(({ recent }) => recent.acked)), href: sorted("succeeded") },

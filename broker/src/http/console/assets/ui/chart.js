@@ -158,7 +158,8 @@ function withoutGaps(points) {
 
 /** @type {(title: string, scale: Scale, lines: Line[], period: Period) => HTMLElement} */
 function chart(title, { format, topOf }, lines, { points, spanMs }) {
-  const [end, runs] = [endOf(points), withoutGaps(points)];
+  const end = endOf(points);
+  const runs = withoutGaps(points);
   const top = topOf(Math.max(0, ...lines.flatMap((line) => points.map((point) => Number(line.of(point) ?? 0)))));
   const x = (/** @type {string} */ at) => Math.max(100 - ((end - Date.parse(at)) / spanMs) * 100, 0).toFixed(2);
   const y = (/** @type {Int} */ value) => (100 - (Number(value) / top) * 100).toFixed(2);

@@ -21,7 +21,8 @@ const GROUPS_SHOWN = { few: 6, many: 100 };
 export function groupsCard(sub, tally) {
   const { query } = current();
   const scope = scopeOf(conditionsIn(query));
-  const [isByCode, showsMany] = [query.by === "code", query.groups === "all"];
+  const isByCode = query.by === "code";
+  const showsMany = query.groups === "all";
   const groups = isByCode ? byCode([...tally.groups.values()]) : [...tally.groups.values()];
   const shown = groups.sort((a, b) => b.count - a.count).slice(0, GROUPS_SHOWN[showsMany ? "many" : "few"]);
   /** Returns nothing for the group of other errors, because no condition selects only its letters. */

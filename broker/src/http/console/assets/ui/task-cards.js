@@ -172,7 +172,8 @@ export function limitsCard(task, { config }) {
 
 /** @type {(task: Task, queue: Activity["config"]["backoff"]) => string} */
 function backoff({ backoff_initial_ms: initial, backoff_max_ms: max }, { exponential, fixed, list }) {
-  const [firstMs, longestMs] = [initial ?? exponential?.initial_ms, max ?? exponential?.max_ms];
+  const firstMs = initial ?? exponential?.initial_ms;
+  const longestMs = max ?? exponential?.max_ms;
   if (firstMs === undefined) return (list?.waits_ms ?? [fixed?.wait_ms ?? 0]).map(duration).join(", ");
   return `${duration(firstMs)} at first${longestMs === undefined ? "" : `, and at most ${duration(longestMs)}`}`;
 }

@@ -118,7 +118,8 @@ class Consumer(consumer.Consumer):
         try:
             super().shutdown()
         finally:
-            feed, self._feed = self._feed, None
+            feed = self._feed
+            self._feed = None
             if feed:
                 feed.shut_down()
 

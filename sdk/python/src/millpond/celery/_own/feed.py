@@ -48,7 +48,8 @@ class Feed:
         self.slots: int = consumer.controller.max_concurrency or consumer.pool.limit
         self.jobs: dict[str, PoolJob] = {}
         """The unsettled jobs, by their delivery tags."""
-        self._consumer, self._node = consumer, node
+        self._consumer = consumer
+        self._node = node
         self._process, self.line, self._mark = keeper.start()
         self._inbox: deque[tuple[Any, ...]] = deque()
         self._handlers: dict[str, Consumer] = {}
@@ -165,7 +166,8 @@ class Feed:
 
     def _send_plan(self) -> bool:
         """Returns false if there is nothing to take."""
-        tasks, broker = self._consumer.task_consumer, self._node.broker
+        tasks = self._consumer.task_consumer
+        broker = self._node.broker
         queues = [queue.name for queue in tasks.queues if tasks.consuming_from(queue) and not is_broadcast(queue)]
         if not queues or self.slots < 1:
             return False
@@ -237,7 +239,8 @@ class Feed:
 
     def _on_command(self, payload: bytes, is_approved: bool, read_at: float) -> None:
         self._send("next_command")
-        node, channel = self._mailbox.node, self._consumer.connection.default_channel
+        node = self._mailbox.node
+        channel = self._consumer.connection.default_channel
         try:
             fields = json.loads(payload)
             is_ours = fields["properties"]["delivery_info"]["exchange"] == node.mailbox.exchange.name

@@ -60,7 +60,8 @@ def run(
     node = _nodes.get(hostname) or add_node(_state.get_current_app(), hostname)
     job = Job(Content(message).payload, message, topic, SUBSCRIPTION, Signal(), lambda: None)
     job._on_progress = partial(_relay(os.getpid()).set, id(job))
-    _running[id(job)], token = (node, job), running_job.set(job)
+    token = running_job.set(job)
+    _running[id(job)] = (node, job)
     try:
         args, kwargs, canvas = loads(body, content_type, content_encoding, node.accepted()) if content_type else body
         request.update(canvas or {}, args=args, kwargs=kwargs, is_eager=False)

@@ -34,8 +34,10 @@ from .line import Line
 from .offers import Key, Mark, new_memory
 
 EXIT_WAIT_S = 25.0
-_ORPHAN_WAIT_S, _HANDOVER_S = 1.0, 5.0
-_RETRY_PAUSE_S, _REFUSAL_PAUSE_S = 1.0, 10.0
+_ORPHAN_WAIT_S = 1.0
+_HANDOVER_S = 5.0
+_RETRY_PAUSE_S = 1.0
+_REFUSAL_PAUSE_S = 10.0
 _OFFER_S = 1.0
 _ALL_SLOTS = 1 << 30
 
@@ -87,7 +89,8 @@ class _Plan:
 
     def start(self, assignments: list[Assignment]) -> None:
         for number, index, message in assignments:
-            key, deadline = (self.number, number), now() + (0 if self.missed else self.offer_s)
+            key = (self.number, number)
+            deadline = now() + (0 if self.missed else self.offer_s)
             self.jobs[key] = self, deadline
             self.channel.send(("job", key, deadline, self.names[index], message))
 
@@ -122,7 +125,8 @@ class _Keeper:
     _broker: Broker
 
     def __init__(self, channel: Channel, mark: Mark) -> None:
-        self._channel, self._mark = channel, mark
+        self._channel = channel
+        self._mark = mark
         self._changing = threading.Lock()
         self._plans: list[_Plan] = []
         self._current: _Plan | None = None
@@ -164,7 +168,8 @@ class _Keeper:
 
     def pause(self) -> None:
         """Ends the takes. It gives back the unread jobs, because a worker that is stopping reads no more."""
-        plan, self._current = self._current, None
+        plan = self._current
+        self._current = None
         if plan:
             plan.paused_at = now()
             plan.worker.stop()
@@ -231,7 +236,8 @@ class _Keeper:
 
     def _listen(self) -> None:
         """Passes on one command at a time, so that the others wait in the broker while the worker is blocked."""
-        listener, has_warned = None, False
+        listener = None
+        has_warned = False
         while True:
             try:
                 listener = listener or _commands.Listener(self._broker)

@@ -20,7 +20,8 @@ from ..._clock import now
 Key: TypeAlias = tuple[int, int]
 """The number of a job's plan, and its number in that."""
 
-_BYTES, _JOBS_OF_PLAN_MAX = 8, 1 << 40
+_BYTES = 8
+_JOBS_OF_PLAN_MAX = 1 << 40
 
 
 def new_memory() -> int:

@@ -48,7 +48,8 @@ class PoolJob(Delivery):
         self._message.decode()
 
     def start(self, tag: str, receive: Callable[[Any], object], on_end: Callable[[Outcome], None]) -> None:
-        message, self._on_end = self._message, on_end
+        message = self._message
+        self._on_end = on_end
         try:
             if refusal := self._refusal():
                 return self.settle(refusal)
@@ -89,7 +90,8 @@ class PoolJob(Delivery):
         self.settle(self._cancel() if self.request and self.request._already_revoked else RELEASE)
 
     def settle(self, outcome: Outcome) -> None:
-        on_end, self._on_end = self._on_end, None
+        on_end = self._on_end
+        self._on_end = None
         # Both refer back to this object, and the cycle would keep large arguments in memory.
         self.request = self._message = None
         if on_end:

@@ -1,9 +1,12 @@
 import js from "@eslint/js";
 import typescript from "typescript-eslint";
 
+import { oneAssignmentPerValue } from "./eslint.assignments.js";
+
 export default [
   { ignores: ["dist"] },
   js.configs.recommended,
+  { rules: oneAssignmentPerValue },
   ...typescript.configs.strictTypeChecked.map((config) => ({ ...config, files: ["src/**/*.ts"] })),
   {
     files: ["src/**/*.ts"],

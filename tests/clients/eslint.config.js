@@ -1,4 +1,10 @@
 import js from "@eslint/js";
 import globals from "globals";
 
-export default [js.configs.recommended, { languageOptions: { globals: globals.node } }];
+import { oneAssignmentPerValue } from "../../sdk/typescript/eslint.assignments.js";
+
+export default [
+  js.configs.recommended,
+  { languageOptions: { globals: globals.node } },
+  { files: ["node-shop/**/*.js", "http-workers/**/*.js"], rules: oneAssignmentPerValue },
+];

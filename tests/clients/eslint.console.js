@@ -2,6 +2,8 @@
 import js from "@eslint/js";
 import globals from "globals";
 
+import { oneAssignmentPerValue } from "../../sdk/typescript/eslint.assignments.js";
+
 const markup = ["innerHTML", "outerHTML", "insertAdjacentHTML", "setHTMLUnsafe", "srcdoc"];
 
 export default [
@@ -9,6 +11,7 @@ export default [
   {
     languageOptions: { globals: globals.browser },
     rules: {
+      ...oneAssignmentPerValue,
       eqeqeq: "error",
       "max-lines": ["error", 250],
       "no-console": "error",

@@ -1,5 +1,6 @@
 """The Python library's types, publisher, test support and package, and the examples in its guide."""
 
+import ast
 import asyncio
 import dataclasses
 import enum
@@ -435,6 +436,21 @@ def test_the_package_has_the_workspaces_version_and_no_command():
     assert {entry.group for entry in package.entry_points} == {"celery.commands", "pytest11"}
     assert "site-packages" in millpond.__file__
     assert (Path(millpond.__file__).parent / "py.typed").exists()
+
+
+def packed_assignments(file):
+    """Yields the places of `a, b = x, y`, for which Ruff has no rule."""
+    for node in ast.walk(ast.parse(file.read_text())):
+        is_display = isinstance(node, ast.Assign) and isinstance(node.value, ast.Tuple | ast.List)
+        if is_display and any(isinstance(target, ast.Tuple | ast.List) for target in node.targets):
+            yield f"{file.relative_to(REPOSITORY)}:{node.lineno}"
+
+
+@pytest.mark.parametrize("directory", ["sdk/python/src", "examples"])
+def test_each_value_has_its_own_assignment(directory):
+    files = [file for file in (REPOSITORY / directory).rglob("*.py") if not {".venv", "node_modules"} & set(file.parts)]
+    assert files
+    assert [place for file in files for place in packed_assignments(file)] == []
 
 
 MISTYPED = """

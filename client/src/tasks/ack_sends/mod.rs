@@ -1,7 +1,14 @@
 //! The jobs that wait for an attempt's ack, including those whose calls this attempt skips.
 //!
-//! Code outside steps runs again, so its jobs are not stored. A step stores those that were made inside it, and a save those
-//! since the attempt first read its name. That name is their *owner*, and every later ack has them.
+//! `send_on_ack` only adds a job to a list. A retry skips finished steps and resumes loops from saved values, so it would lose
+//! the jobs of that code. Two rules say which jobs are stored in the broker for it:
+//!
+//! 1. Code outside steps runs again, so its jobs are not stored.
+//! 2. A step stores the jobs made inside it. A save stores those made since the attempt first read the saved name.
+//!
+//! The step or value that has stored a job is its *owner*. Every later ack has a job with an owner. An attempt *reaches* that
+//! job when it skips the step or reads the value, which gives the job its place in the ack.
+//! `sdk/python/src/millpond/_pending_sends.py` opens with a worked example, and explains the other terms.
 //!
 //! The rules and the digests are frozen. `docs/internals/libraries.md` has all of them, and the tables that pin them.
 
@@ -66,7 +73,9 @@ struct AckSend {
     scope: Scope,
     /// When this attempt has made or reached it, or else 0.
     made_at: u64,
+    /// The step or the value that has stored it.
     owner: Option<Owner>,
+    /// When this attempt began or skipped that step, or first read that value. Of two owners, the earlier is the outer.
     owner_reached_at: u64,
     /// The call whose end has stored it.
     stored_by: Option<CallId>,
@@ -342,7 +351,8 @@ impl AckSends {
         }
     }
 
-    /// A call that repeats one without an owner must not take the place of an equal job that has one.
+    /// Removes and returns the stored job that this call repeats. If an earlier attempt made the job without an owner, an
+    /// equal one with an owner came from another call, and stays.
     fn take_stored_copy(&mut self, send: &AckSend) -> Option<SendId> {
         let is_repeat = note_repeat(&mut self.left_out, send);
         if self.stored_copies.is_empty() {

@@ -1,24 +1,45 @@
 """The messages that a job sends with its ack, including those whose calls this run skips.
 
-1. Code outside steps runs again, so its messages are not stored.
-2. A step stores the messages made inside it, and a save those made since the run first read that name.
+`send_on_ack` only adds a message to a list. A retry skips finished steps and resumes loops from saved values, so it
+would lose the messages of that code. Two rules say which messages are stored in the broker for it:
 
-    job.send_on_ack(charges, price())                   # not stored: a retry sends its own price
-    job.step("mail", lambda: job.send_on_ack(mails, 7)) # stored with "mail": a retry skips the call
+1. Code outside steps runs again, so its messages are not stored.
+2. A step stores the messages made inside it. A save stores those made since the run first read the saved name.
+
+    job.send_on_ack(charges, price())
+    job.step("mail", lambda: job.send_on_ack(mails, 7))
     for page in range(job.saved("page", 0), 3):
-        job.send_on_ack(pages, page)                    # stored with "page" by the next line
+        job.send_on_ack(pages, page)
         job.save("page", page + 1)
 
-If the first run fails between the send and the save of page 1, it has stored the mail and page 0. The retry makes its
-own charge, gets the mail where it skips "mail" and page 0 where it reads "page", and makes pages 1 and 2.
+Suppose that the first run fails between the send and the save of page 1. The retry's ack has each message once:
 
-    owner           the name that has stored a message, here "mail" or "page". Every later ack has such a message.
-    position        a digest of the step's name and of the values that the run had read or saved at a send. A call that
-                    repeats a stored message at its position replaces that *stored copy*, so it is sent once.
-    left out        a message without an owner that an earlier run made, and this one has not. The worker warns of it.
-    overflow record the count and a digest of messages that did not fit. A run that cannot repeat them fails the job.
+    message   first run                retry
+    charge    made, not stored         made again, with the retry's price
+    mail      made, stored by "mail"   restored where it skips the step "mail"
+    page 0    made, stored by "page"   restored where it reads "page"
+    page 1    made, not stored         made again
+    page 2                             made
 
-The rules and the digests are frozen. docs/internals/libraries.md has all of them, and the tables that pin them.
+The step or value that has stored a message is its *owner*, here "mail" or "page". Every later ack has a message with an
+owner. A run *reaches* that message when it skips the step or reads the value, which gives the message its place in the
+ack. If the run does neither, the message goes first.
+
+The rest of this file handles five cases:
+
+- A step fails. Its messages are dropped, except those that already have an owner.
+- A run saves a name that it has not read, so a retry may or may not skip the code before the save. The messages so far
+  are stored without an owner (`_if_read`). The name becomes their owner if a later run reads it.
+- A retry repeats the call of a stored message. The call replaces that *stored copy* if their contents and *positions*
+  are equal, so it is sent once. A position is a digest of the enclosing step's name and of the values that the run has
+  read or saved. It keeps equal messages of different steps, or of different rounds of a loop, apart.
+- A retry skips a call that rule 1 expects it to repeat, like the charge. A short digest of each such message is stored,
+  its *fingerprint*, so that the worker can warn of those that the ack leaves out (`_left_out`).
+- The messages do not fit beside the job's values. An *overflow record* then has their count and a digest, and a retry
+  that does not make them all again fails the job.
+
+`_stored_sends.py` has the stored form. The rules and the digests are frozen, because running jobs depend on them.
+docs/internals/libraries.md has all of them, and the tables that pin them.
 """
 
 import hashlib
@@ -42,7 +63,7 @@ from ._stored_sends import FINGERPRINT_DIGITS, StoredSends, ranges_of
 _TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "baggage")
 _DEFAULTS_ENTRY = re.compile(rb',\{"name":"%b","value":"(\\.|[^"\\])*"\}' % DEFAULTS_HEADER.encode())
 _NO_NAME = ""
-"""The owner of a stored message that the index does not mention."""
+"""The owner of a stored message whose step or value is unknown. It is in every ack."""
 
 
 @dataclass(eq=False)
@@ -63,6 +84,7 @@ class Scope(NamedTuple):
     """The running steps, if the caller's step is unknown. Each stores its messages, and none drops them."""
 
     def has(self, step: StepCall) -> bool:
+        """Returns whether the call counts as made inside the step, perhaps through nested ones."""
         if not (one := self.inside):
             return step in self.beside
         # Until a step has finished, it alone decides on its messages, so the steps beside it do not count.
@@ -86,9 +108,13 @@ class Send:
     made_at: int = 0
     """When this run has made or reached it, or else 0."""
     owner: str | None = None
+    """The name of the step or the value that has stored it."""
     owner_reached_at: int = 0
+    """When this run began or skipped that step, or first read that value. Of two owners, the earlier is the outer."""
     stored_by: StepCall | None = None
+    """The call that has made and stored it. Another call of that step replaces it."""
     is_checked: bool = False
+    """Whether it is known to be within the broker's limits."""
 
     @property
     def is_dropped(self) -> bool:
@@ -97,6 +123,7 @@ class Send:
 
     @property
     def is_beside_failure(self) -> bool:
+        """Whether its step is unknown, and one that may have made it has failed."""
         return any(step.state == "failed" for step in self.scope.beside)
 
     @property
@@ -107,10 +134,12 @@ class Send:
 
     @cached_property
     def identity(self) -> bytes:
+        """A digest of its content and position, by which a call finds its stored copy."""
         return _identity(json.loads(self._portable), self.position)
 
     @cached_property
     def fingerprint(self) -> str:
+        """A short digest of its content alone."""
         return _identity(json.loads(self._portable), "").hex()[:FINGERPRINT_DIGITS]
 
     @cached_property
@@ -136,7 +165,9 @@ class PendingSends:
         self._clock = 0
         """Counts the run's sends, first reads and steps."""
         self._read_at: dict[str, int] = {}
+        """When this run first read each name."""
         self._sends: list[Send] = []
+        """The messages that this run has made or reached, in the order of the ack."""
         self._waiting: list[Send] = []
         """The stored messages that this run has neither reached nor made again."""
         self._stored_copies: defaultdict[bytes, list[Send]] = defaultdict(list)
@@ -276,6 +307,7 @@ class PendingSends:
         return (one for send in self._outgoing() for one in send.destinations)
 
     def _restore(self, find_destination: Callable[[Fields], Target]) -> None:
+        """Loads the messages of earlier runs, and takes their owners from the stored notes."""
         sends = []
         for fields in map(dict, self._stored.messages):
             position = fields.pop("position", "")
@@ -322,13 +354,15 @@ class PendingSends:
             self._by_part_key[send.part_key].append(send)
 
     def _reach(self, name: str, scope: Scope) -> None:
+        """Gives the stored messages of this owner their place in the ack."""
         if reached := [one for one in self._waiting if one.owner == name]:
             self._waiting = [one for one in self._waiting if one.owner != name]
             for send in reached:
                 self._append(send, scope)
 
     def _take_stored_copy(self, send: Send) -> Send | None:
-        """A call that repeats one without an owner must not take the place of an equal message that has one."""
+        """Removes and returns the stored message that this call repeats, if there is one."""
+        # If an earlier run made it without an owner, an equal message with an owner came from another call.
         is_repeat = self._note_repeat(send)
         copies = self._stored_copies.get(send.identity, []) if self._stored_copies else []
         if copy := next((one for one in copies if not (is_repeat and one.owner)), None):
@@ -336,6 +370,7 @@ class PendingSends:
         return copy
 
     def _note_repeat(self, send: Send) -> bool:
+        """Returns whether an earlier run made this message without an owner. If so, it is no longer left out."""
         if not self._left_out or send.fingerprint not in self._left_out:
             return False
         self._left_out[send.fingerprint] -= 1
@@ -355,12 +390,14 @@ class PendingSends:
                 raise too_many_messages("one ack")
 
     def _match_overflow(self) -> None:
+        """Clears the overflow record if the latest sends are the ones that it stands for."""
         if self._missing and _overflow_of(latest := self._sends[-self._missing["count"] :]) == self._missing:
             self._missing = None
             for send in latest:
                 send.owner = _NO_NAME
 
     def _finish(self, step: StepCall) -> None:
+        """Applies rule 2 to a step: it becomes the owner of the messages made inside it."""
         # An earlier call may have been cancelled during its save.
         self._sends = [one for one in self._sends if not _is_stored_by(one, step)]
         for send in self._sends:
@@ -371,6 +408,7 @@ class PendingSends:
         step.state = "finished"
 
     def _store_since_read(self, name: str, scope: Scope, *, is_step: bool) -> None:
+        """Applies rule 2 to a save: the name becomes the owner of the messages made since its first read."""
         # The messages of a step that runs beside this save are that step's to store or drop.
         sends = [one for one in self._sends if one.owner or not (step := one.open_step) or scope.has(step)]
         if read_at := self._read_at.get(name):
@@ -387,6 +425,7 @@ class PendingSends:
         owned = set(_without_repeated_keys([one for one in known if one.owner is not None]))
         if_read = {name: [one for one in sends if one.owner is None] for name, sends in self._if_read.items()}
         if_read = {name: sends for name, sends in if_read.items() if sends}
+        # A later run may or may not skip the calls of these.
         unsure = {one for sends in if_read.values() for one in sends}
         unstored = [one for one in self._sends if one.owner is None and (one in unsure or not one.open_step)]
         fingerprints = [*self._left_out.elements(), *(one.fingerprint for one in unstored)][-ACK_MESSAGES_MAX:]
@@ -403,6 +442,7 @@ class PendingSends:
             self._stored.replace_with_overflow(_overflow_of(kept))
 
     def _outgoing(self) -> list[Send]:
+        """Returns the messages of the ack, in their order."""
         unreached = [one for one in self._waiting if one.owner is not None]
         return _without_repeated_keys(unreached + [one for one in self._sends if not one.is_dropped])
 
@@ -420,7 +460,7 @@ class PendingSends:
 
 
 def _give_to(send: Send, name: str, reached_at: int) -> None:
-    """Of two owners it keeps the outer one, because a run that skips its work does not reach the inner one."""
+    """Makes the name the message's owner. An outer owner stays, because a run that skips it misses the inner one."""
     if send.owner is None or (send.owner and reached_at < send.owner_reached_at):
         send.owner = name
         send.owner_reached_at = reached_at

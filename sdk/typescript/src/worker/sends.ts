@@ -1,7 +1,14 @@
 // The messages that a job publishes with its ack, including those whose calls this run skips.
 //
-// Code outside steps runs again, so its messages are not stored. A step stores those that were made inside it, and a save
-// those since the run first read its name. That name is their owner, and every later ack has them.
+// `sendOnAck` only adds a message to a list. A retry skips finished steps and resumes loops from saved values, so it would
+// lose the messages of that code. Two rules say which messages are stored in the broker for it:
+//
+// 1. Code outside steps runs again, so its messages are not stored.
+// 2. A step stores the messages made inside it. A save stores those made since the run first read the saved name.
+//
+// The step or value that has stored a message is its *owner*. Every later ack has a message with an owner. A run *reaches*
+// that message when it skips the step or reads the value, which gives the message its place in the ack.
+// sdk/python/src/millpond/_pending_sends.py opens with a worked example, and explains the other terms.
 //
 // The rules and the digests are frozen. docs/internals/libraries.md has all of them, and the tables that pin them.
 
@@ -47,7 +54,9 @@ export interface Send {
   scope: Scope;
   /** When this run has made or reached it, or else 0. */
   madeAt: number;
+  /** The name of the step or the value that has stored it. */
   owner: string | undefined;
+  /** When this run began or skipped that step, or first read that value. Of two owners, the earlier is the outer. */
   ownerReachedAt: number;
   digest?: string;
   fingerprint?: string;
@@ -59,7 +68,7 @@ export type TargetOf = (topic: string, needsQueue: boolean) => Target;
 /** What a save stores. Each level needs less room than the one before. */
 type Extent = "all" | "owned" | "overflow";
 
-/** The owner of a stored message that the index does not mention. */
+/** The owner of a stored message whose step or value is unknown. It is in every ack. */
 const NO_NAME = "";
 const FINGERPRINT_DIGITS = 8;
 const TRACE_HEADERS = ["traceparent", "tracestate", SENTRY_TRACE_HEADER];
@@ -295,8 +304,9 @@ export class PendingSends {
     checkMessage(message, new Set(topics));
   }
 
-  /** A call that repeats one without an owner must not take the place of an equal message that has one. */
+  /** Removes and returns the stored message that this call repeats, if there is one. */
   #takeStoredCopy(send: Send): Send | undefined {
+    // If an earlier run made it without an owner, an equal message with an owner came from another call.
     const isRepeat = this.#noteRepeat(send);
     const copies = (this.#storedCopies.size > 0 && this.#storedCopies.get(digestOf(send))) || [];
     const index = copies.findIndex(({ owner }) => !(isRepeat && owner));
@@ -379,7 +389,7 @@ function mayStore(send: Send, saver: StepCall | undefined): boolean {
   return send.owner !== undefined || !step || isWithin(saver, step);
 }
 
-/** Of two owners it keeps the outer one, because a run that skips its work does not reach the inner one. */
+/** Makes the name the message's owner. An outer owner stays, because a run that skips it misses the inner one. */
 function giveTo(send: Send, name: string, reachedAt: number): void {
   if (send.owner === NO_NAME || (send.owner !== undefined && send.ownerReachedAt <= reachedAt)) return;
   send.owner = name;

@@ -105,9 +105,9 @@ impl Groups {
         let mut link = self.link(place).unwrap_or_default();
         edit(&mut link);
         if link == Link::default() {
-            drop(self.links.remove(place))
+            self.links.remove(place);
         } else {
-            self.links.insert(place, link)
+            self.links.insert(place, link);
         }
     }
 

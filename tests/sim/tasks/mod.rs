@@ -227,6 +227,7 @@ impl World {
     pub(crate) fn level(&self) -> u32 {
         match &self.plan.tasks {
             Some(plan) if self.now < plan.upgrade_at_us => plan.first_level.number(),
+            _ if std::env::var_os("MILLPOND_SIM_RECORD").is_some() => Level::Holds.number(),
             _ => Level::NEWEST.number(),
         }
     }

@@ -84,7 +84,7 @@ pub enum Error {
         /// The offset that was committed.
         committed: Offset,
     },
-    /// The broker is older than 0.6.0, or the operation needs a newer broker or a higher feature level.
+    /// The broker is older than 0.7.0, or the operation needs a newer broker or a higher feature level.
     #[error("{0}")]
     Version(String),
     /// No connection could be made. The text gives the cause.

@@ -306,8 +306,8 @@ async fn closing_the_client_tells_the_broker() {
 }
 
 #[tokio::test]
-async fn a_broker_before_0_6_is_refused_with_the_advice_to_upgrade_it() {
-    for (version, release) in [(1, "0.1.0"), (2, "0.5.0")] {
+async fn a_broker_before_0_7_is_refused_with_the_advice_to_upgrade_it() {
+    for (version, release) in [(1, "0.1.0"), (2, "0.6.0")] {
         let broker = FakeBroker::start();
         let accepting = async {
             let (connection, _, mut control) = broker.hello().await;
@@ -320,7 +320,7 @@ async fn a_broker_before_0_6_is_refused_with_the_advice_to_upgrade_it() {
         let connecting = Box::pin(broker.client().connect(&url));
         let (connected, _connection) = tokio::join!(connecting, accepting);
         let expected = format!(
-            "the broker has version {release}, but this client needs 0.6.0 or later; upgrade the broker"
+            "the broker has version {release}, but this client needs 0.7.0 or later; upgrade the broker"
         );
         assert_eq!(connected.unwrap_err(), Error::Version(expected));
     }

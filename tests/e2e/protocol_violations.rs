@@ -282,7 +282,7 @@ async fn an_unsupported_version_is_refused_with_what_to_upgrade() {
         control.control(FrameType::Hello, &hello(min, max)).await;
         let error = control.refusal().await;
         assert_eq!(error.code, ErrorCode::Version, "{min} to {max}: {error}");
-        let advice = if max < 2 { "upgrade the client to 0.6.0" } else { "upgrade the broker" };
+        let advice = if max < 2 { "upgrade the client to 0.7.0" } else { "upgrade the broker" };
         assert!(error.message.contains(advice), "{error}");
         let raw = RawConnection { connection, control };
         assert_closed(&raw, ErrorCode::Version).await;

@@ -230,7 +230,7 @@ fn send_waits_for_a_full_topic_and_passes_a_limit_on_bodies() {
 fn what_cannot_work_says_why() {
     let no_route = r#"{"code":48,"class":"request_fatal","message":"there is no such route"}"#;
     let old = proxy::start(|_, _| response("404 Not Found", no_route));
-    assert_says(&ends_with(1, &old, "status").err, &["older than 0.6.0", "upgrade the broker"]);
+    assert_says(&ends_with(1, &old, "status").err, &["older than 0.7.0", "upgrade the broker"]);
     let redirect = format!("307 Temporary Redirect\r\nLocation: {old}");
     let moved = proxy::start(move |_, _| response(&redirect, ""));
     assert_says(&ends_with(1, &moved, "status").err, &["307", "API listener"]);

@@ -147,7 +147,7 @@ async fn with_worker(script: impl AsyncFnOnce(&mut Script)) {
             version: 2,
             store_id: [7; 16],
             recovery_epoch: 1,
-            broker_version: "0.6.0".to_owned(),
+            broker_version: "0.7.0".to_owned(),
         };
         control.write(FrameType::Welcome, &welcome).await;
         (connection, control)

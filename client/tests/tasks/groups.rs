@@ -262,7 +262,7 @@ async fn with_fake(test: impl AsyncFnOnce(Client, quinn::Connection)) {
             version: 2,
             store_id: [7; 16],
             recovery_epoch: 1,
-            broker_version: "0.6.0".to_owned(),
+            broker_version: "0.7.0".to_owned(),
         };
         control.write(FrameType::Welcome, &welcome).await;
         (connection, control)

@@ -2,28 +2,20 @@
 
 use std::io;
 
-use millpond_protocol::release::{OLDEST_RELEASE, is_too_old};
-use quinn::crypto::rustls::HandshakeData;
-use quinn::{Connection, ConnectionError, TransportErrorCode};
+use millpond_protocol::release::OLDEST_RELEASE;
+use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 use serde::{Deserialize, Serialize};
 
 use crate::status::cluster_state::LEVEL_MAX;
 
-/// The version that allows several appends on one stream.
-const VERSION_3: &[u8] = b"millpond-peer/3";
-/// The newest version that release 0.6.0 speaks.
-const VERSION_2: &[u8] = b"millpond-peer/2";
+/// No release before [`OLDEST_RELEASE`] speaks this version. A member thus exchanges no vote and no entry with a broker
+/// that lacks the feature level to which a leader raises the cluster.
+const VERSION: &[u8] = b"millpond-peer/3";
 
 /// Returns the names of the versions that this broker speaks, the preferred one first.
 pub fn alpn_protocols() -> Vec<Vec<u8>> {
-    vec![VERSION_3.to_vec(), VERSION_2.to_vec()]
-}
-
-/// Returns whether the other end of `connection` accepts several appends on one stream.
-pub fn has_append_streams(connection: &Connection) -> bool {
-    let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    data.is_some_and(|data| data.protocol.as_deref() == Some(VERSION_3))
+    vec![VERSION.to_vec()]
 }
 
 /// Explains a failed handshake with `address`.
@@ -55,12 +47,6 @@ impl Greeting {
 
     /// Returns why this guest cannot be a member of a cluster at the feature level `level`, if it cannot.
     pub fn refusal(&self, level: u32) -> Option<String> {
-        if is_too_old(&self.release) {
-            return Some(format!(
-                "the new broker has version {}, but a member needs {OLDEST_RELEASE} or later; upgrade the new broker",
-                self.release.escape_debug()
-            ));
-        }
         (self.level_max < level).then(|| {
             format!(
                 "the cluster is at feature level {level}, but version {} supports only level {}; install version {} \
@@ -121,26 +107,24 @@ mod tests {
 
     #[tokio::test]
     async fn a_peer_may_offer_other_versions_too() {
-        let both = visit(&["millpond-peer/1", "millpond-peer/2", "millpond-peer/9"]).await;
+        let both = visit(&["millpond-peer/2", "millpond-peer/3", "millpond-peer/9"]).await;
         assert_eq!(both.unwrap(), Greeting::own());
     }
 
     #[tokio::test]
     async fn a_peer_without_a_common_version_is_told_the_cause() {
-        for name in ["millpond-peer/1", "millpond-peer/9"] {
+        for name in ["millpond-peer/2", "millpond-peer/9"] {
             let error = visit(&[name]).await.unwrap_err().to_string();
-            assert!(error.contains("upgrade a broker that is older than 0.6.0"), "{error}");
+            assert!(error.contains("upgrade a broker that is older than 0.7.0"), "{error}");
         }
     }
 
     #[test]
-    fn a_guest_needs_a_supported_release_and_the_clusters_level() {
+    fn a_guest_needs_the_clusters_level() {
         assert_eq!(Greeting::own().refusal(LEVEL_MAX), None);
-        let guest = |release: &str| Greeting { release: release.to_owned(), level_max: 6 };
-        assert_eq!(guest("0.6.0").refusal(6), None);
-        let refusal = guest("0.6.0").refusal(7).unwrap();
-        assert!(refusal.contains("0.6.0 supports only level 6"), "{refusal}");
-        let refusal = guest("0.5.0").refusal(1).unwrap();
-        assert!(refusal.ends_with("needs 0.6.0 or later; upgrade the new broker"), "{refusal}");
+        let guest = Greeting { release: "0.7.0".to_owned(), level_max: 7 };
+        assert_eq!(guest.refusal(7), None);
+        let refusal = guest.refusal(8).unwrap();
+        assert!(refusal.contains("0.7.0 supports only level 7"), "{refusal}");
     }
 }

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use millpond_protocol::call::STALLED_PREFIX;
-use millpond_protocol::release::{OLDEST_RELEASE, is_too_old};
 
 use crate::status::cluster_state::{
     ELECTIONS_WINDOW, MemberHealth, PeerHealth, Replication, Report, Role, STALL_MIN, Settings,
@@ -281,12 +280,7 @@ fn of_peer(member: &MemberHealth, peer: &PeerHealth, settings: &Settings) -> Vec
         let theirs = &state.version;
         let ours = env!("CARGO_PKG_VERSION");
         let problem = format!("member {address} runs version {theirs}, and the leader {ours}");
-        let remedy = if is_too_old(theirs) {
-            format!("upgrade it now, because a member needs {OLDEST_RELEASE} or later")
-        } else {
-            "finish the rolling upgrade".to_owned()
-        };
-        found.push(Kind::VersionsDiffer.finding(&problem, &remedy));
+        found.push(Kind::VersionsDiffer.finding(&problem, "finish the rolling upgrade"));
     }
     if let Some(report) = peer.contact.current() {
         found.extend(of_links(member, peer, report));

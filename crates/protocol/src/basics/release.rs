@@ -1,7 +1,7 @@
 //! The oldest release with which this one talks, as a client or as a member of a cluster.
 
 /// That release, as errors name it.
-pub const OLDEST_RELEASE: &str = "0.6.0";
+pub const OLDEST_RELEASE: &str = "0.7.0";
 
 /// Returns whether a version such as `0.5.2` is older than [`OLDEST_RELEASE`]. A text of another form is not.
 #[must_use]
@@ -20,7 +20,7 @@ mod tests {
 
     #[test]
     fn versions_are_compared_as_numbers() {
-        for version in ["0.1.0", "0.5.12", "0.5.0-rc.1"] {
+        for version in ["0.1.0", "0.6.12", "0.6.0-rc.1"] {
             assert!(is_too_old(version), "{version}");
         }
         for version in [OLDEST_RELEASE, "0.10.0", "1.0.0", "", "nightly"] {

@@ -25,7 +25,6 @@ use super::{Context, LogCopy, Types, convert};
 use crate::cluster::peer::copy::Rate;
 use crate::cluster::peer::messages::{Append, AppendResult, Ballot, Reply, Request};
 use crate::cluster::peer::transport::Lane;
-use crate::cluster::peer::version;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{Addresses, EntryId, MemberError, MemberId, Vote};
 use crate::shard::replica::Entry;
@@ -129,7 +128,7 @@ impl Peer {
     /// Sends the next of `requests` alone, or opens a pipeline for all of them. Returns the results, and the requests that
     /// are left.
     ///
-    /// The pipeline begins with the first entry. So a heartbeat never has one, and neither has a member of version 2.
+    /// The pipeline begins with the first entry. So a heartbeat never has one.
     async fn send_next<S>(self, requests: Option<S>) -> io::Result<Option<(Results, Option<S>)>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
@@ -141,11 +140,9 @@ impl Peer {
             let connection = connecting.await.inspect_err(|error| {
                 self.context.update_peer(self.id, |peer| peer.error = Some(error.to_string()));
             })?;
-            if version::has_append_streams(&connection) {
-                let requests = stream::iter([request]).chain(requests);
-                let pipeline = Pipeline::open(self, connection, requests).await?;
-                return Ok(Some((pipeline.into_results().boxed(), None)));
-            }
+            let requests = stream::iter([request]).chain(requests);
+            let pipeline = Pipeline::open(self, connection, requests).await?;
+            return Ok(Some((pipeline.into_results().boxed(), None)));
         }
         let result = self.append(request).await?;
         Ok(Some((stream::iter([Ok(result)]).boxed(), Some(requests))))

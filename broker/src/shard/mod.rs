@@ -42,12 +42,12 @@ mod tables;
 mod tests;
 pub(crate) mod time;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
-use millpond_protocol::{Offset, ProducerKey, SessionId, Timestamp, TopicId};
+use millpond_protocol::{Offset, SessionId, Timestamp};
 use millpond_queue::{Effect, Proposal, Queue, Record, RecordId};
+use millpond_wal::Log;
 use millpond_wal::storage::Storage;
-use millpond_wal::{Group, Log};
 
 use self::admin::bulk_actions::BulkActionWaiters;
 use self::admin::counting::Counting;
@@ -62,7 +62,7 @@ use self::requests::attach::{Attachment, Resumes};
 use self::requests::{ack_and_publish, input, takes};
 use self::respond::Origin;
 pub use self::rounds::commit::CONFIRM_AFTER_US;
-use self::rounds::group::Pending;
+use self::rounds::group::OpenGroup;
 pub use self::rounds::group::{
     GROUP_BYTES_MAX, GROUP_BYTES_TARGET, GROUP_OFFSETS_MAX, GROUP_RECORDS_MAX, LEASE_COMMIT_US,
     PUBLISH_COMMIT_US,
@@ -71,7 +71,6 @@ use self::rounds::overlap::Pipeline;
 pub use self::rounds::pacer::Overlap;
 pub(crate) use self::rounds::round::Round;
 use self::rounds::scale::GroupScale;
-use self::rounds::work;
 pub(crate) use self::rounds::work::GROUP_WORK_MAX;
 use self::time::clock_steps;
 use crate::host::clock::{ANCHOR_BYTES, Clock, Timestamper};
@@ -126,29 +125,11 @@ pub struct Shard<S: Storage, C: Clock> {
     log: Log<S>,
     queue: Queue,
     timestamper: Timestamper<C>,
-    group: Group,
-    /// One entry per record in `group`, in the same order.
-    pending: Vec<Pending>,
-    /// The number of offsets that the acks in the open group cover.
-    group_offsets: u64,
-    group_work: work::GroupWork,
+    group: OpenGroup,
     group_scale: GroupScale,
     pipeline: Pipeline,
-    /// The memory of the topics and subscriptions that the open group creates.
-    group_queue_bytes: u64,
-    /// The producers to include in the open group's recovery hint, or `None` if the group needs no hint.
-    touched: Option<Vec<(TopicId, ProducerKey)>>,
-    /// Named producers that the open group opens. The queue does not know them until the group is applied.
-    opened: BTreeSet<(TopicId, String)>,
     /// Publishes that were refused while a group was open. Their responses follow the group's.
     refused: Vec<input::RefusedPublish>,
-    /// Whether a client is waiting for the open group to commit.
-    awaited: bool,
-    /// Whether the open group may add or remove sessions, subscriptions or messages. A lease that is proposed from the
-    /// current state and logged after such a record might be invalid.
-    invalidates_leases: bool,
-    /// The deadline for committing the open group even if no client is waiting.
-    commit_by_us: u64,
     /// Set while a full disk blocks the open group: the time of the next attempt.
     blocked_until_us: Option<u64>,
     /// When the last commit finished.
@@ -166,7 +147,6 @@ pub struct Shard<S: Storage, C: Clock> {
     /// Random in each process, unless a test has chosen it.
     random_seed: [u8; 16],
     takes: takes::Takes,
-    group_acks: ack_and_publish::GroupAcks,
     /// Ack-and-publish requests that wait for the open group to be applied. Each holds a memory permit, which bounds
     /// their number.
     deferred_acks: Vec<ack_and_publish::Deferred>,
@@ -263,7 +243,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub fn drain(&mut self) {
         self.admission.draining = true;
         // Commit delayed batches now, so that they are acknowledged before their connections close.
-        self.awaited |= !self.pending.is_empty();
+        self.group.hurry();
         self.queue.drain();
     }
 

@@ -56,7 +56,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let is_held = self.admission.read_only
             || self.blocked_until_us.is_some()
             || self.is_follower()
-            || self.invalidates_leases && self.log.has_writes_in_flight();
+            || self.group.invalidates_leases && self.log.has_writes_in_flight();
         (!is_held).then(|| self.timestamper.now())
     }
 
@@ -66,7 +66,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut proposals = std::mem::take(&mut self.proposals);
         self.more_to_dispatch = self.queue.dispatch(now, DISPATCH_BUDGET, &mut proposals);
         let mut lost = Vec::new();
-        let work_before = self.group_work.total;
+        let work_before = self.group.work.total;
         for proposal in proposals.drain(..) {
             if let Proposal::Log(Record::SessionEnd { session, begun, .. }) = &proposal
                 && let Some(run) = begun.first()
@@ -76,7 +76,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.propose(proposal, out);
         }
         self.proposals = proposals;
-        self.group_work.proposed += self.group_work.total - work_before;
+        self.group.work.proposed += self.group.work.total - work_before;
         self.log_lost_consumers(&lost);
         self.wake_sorter(out);
         self.wake_bulk_action_driver(out);
@@ -118,7 +118,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Does nothing if a record in the group might invalidate those leases, or if the group has
     /// reached its limit on proposed work.
     pub fn dispatch_before_commit(&mut self, out: &mut Outbox<S>) {
-        if self.is_commit_wanted() && !self.invalidates_leases && !self.is_group_full_of_proposals()
+        if self.is_commit_wanted()
+            && !self.group.invalidates_leases
+            && !self.is_group_full_of_proposals()
         {
             self.dispatch_in_round(out);
         }

@@ -25,7 +25,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         records: impl IntoIterator<Item = &'a Record<'r>>,
     ) -> Result<(), WireError> {
         let new: u64 = records.into_iter().map(|it| self.queue.fixed_bytes_of(it)).sum();
-        let used = self.queue.fixed_bytes() + self.group_queue_bytes;
+        let used = self.queue.fixed_bytes() + self.group.queue_bytes;
         if new == 0 || used + new <= self.queue_bytes_max {
             return Ok(());
         }

@@ -49,7 +49,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Logs records that forget the oldest finished messages, if their space is needed.
     pub(in crate::shard) fn shorten_history(&mut self) {
-        if self.pending.is_empty() {
+        if self.group.is_empty() {
             match self.queue.continue_forgetting() {
                 Some(record) if self.measures_disk() || self.maintenance.erasure.is_running() => {
                     self.push_proposed(&record)

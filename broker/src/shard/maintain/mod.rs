@@ -504,7 +504,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         if self.log.has_writes_in_flight() {
             // The next commit lets them end, and the snapshot is still due then.
-            self.pipeline.is_roll_wanted = true;
+            self.group.is_roll_wanted = true;
             return Ok(());
         }
         self.log.roll()?;

@@ -18,6 +18,7 @@ use crate::shard::records::applying;
 use crate::shard::replication::member::{self, MemberError};
 use crate::shard::replication::replica::Replica;
 use crate::shard::respond::{Origin, rows_of};
+use crate::shard::rounds::group::OpenGroup;
 use crate::shard::time::clock_steps::ClockSteps;
 use crate::shard::{AdmissionFlags, Shard, tables};
 use crate::status::cluster_state::LEVEL_MAX;
@@ -159,7 +160,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if state.is_some() && recovered.damaged {
             return Err(MemberError::Corrupt("its log cannot be replayed".to_owned()).into());
         }
-        let group = log.new_group();
+        let group = OpenGroup::new(log.new_group());
         let expected_us = timestamper.clock().boottime_us();
         let mut shard = Self {
             maintenance: Maintenance::new(
@@ -174,19 +175,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             log,
             queue,
             timestamper,
-            pending: Vec::new(),
-            group_offsets: 0,
-            group_queue_bytes: 0,
             queue_bytes_max: u64::MAX,
-            group_work: Default::default(),
             group_scale: Default::default(),
             pipeline: Default::default(),
-            touched: None,
-            opened: std::collections::BTreeSet::new(),
             refused: Vec::new(),
-            awaited: false,
-            invalidates_leases: false,
-            commit_by_us: u64::MAX,
             blocked_until_us: None,
             committed_us: 0,
             unconfirmed_since_us: None,
@@ -197,7 +189,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             next_session: 0,
             random_seed,
             takes: Default::default(),
-            group_acks: Default::default(),
             deferred_acks: Vec::new(),
             bulk_action_waiters: Default::default(),
             reset_waiters: Default::default(),

@@ -101,7 +101,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Logs the next slice in an entry of its own, if a pass is needed and no other records have
     /// come along for long enough.
     pub(in crate::shard) fn log_digest_alone(&mut self) {
-        let is_possible = self.pending.is_empty() && !self.admission.disk_low;
+        let is_possible = self.group.is_empty() && !self.admission.disk_low;
         let Some(passes) = self.passes().filter(|_| is_possible) else {
             return;
         };

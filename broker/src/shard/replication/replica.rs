@@ -26,6 +26,7 @@ pub use crate::shard::maintain::ReclaimRequest;
 use crate::shard::maintain::{RECLAIM_RUNS_MAX, place_of};
 use crate::shard::planted::{self, Bug};
 use crate::shard::respond::{Origin, rows_of};
+use crate::shard::rounds::group::{OpenGroup, Pending};
 use crate::shard::{CommitStats, Fatal, Shard, tables};
 use crate::status::cluster_state::{LEVEL_MAX, LEVEL_MIN};
 
@@ -80,10 +81,17 @@ pub(in crate::shard) struct LeaderEpoch {
 
 /// The proposal in flight.
 struct Waiting {
-    /// The group's figures, with its start time in `sync_us`. `None` if only leadership is being confirmed.
-    group: Option<CommitStats>,
+    /// `None` if only leadership is being confirmed.
+    group: Option<ProposedGroup>,
     /// Responses that may be sent once the proposal has succeeded.
     held: Vec<(StreamId, Output)>,
+}
+
+/// The part of a proposed group that its leader keeps until the entry is committed.
+struct ProposedGroup {
+    pending: Vec<Pending>,
+    stats: CommitStats,
+    begun_us: u64,
 }
 
 impl Replica {
@@ -142,14 +150,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Ends the leader epoch, if there is one. The caller must close all client connections, because their requests
     /// get no response. The next `Start` record resets the queue's own volatile state.
     pub fn step_down(&mut self) {
-        if !planted::is(Bug::StepDownKeepsGroup) || self.group.is_empty() {
-            self.group = self.log.new_group();
-            self.pending.clear();
+        let dropped = self.close_group();
+        if planted::is(Bug::StepDownKeepsGroup) {
+            self.group.buffer = dropped.buffer;
+            self.group.pending = dropped.pending;
         }
         self.replica_mut().epoch = None;
         self.replica_mut().wanted_level = 0;
-        self.reset_group_flags();
-        self.touched = None;
         self.refused.clear();
         self.attached.clear();
         self.resumes = Default::default();
@@ -179,7 +186,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.has_unconfirmed_responses() && !has_empty_takes {
             return;
         }
-        if self.pending.is_empty() {
+        if self.group.is_empty() {
             self.wait_for(Proposal::Confirm, None, out)
         } else {
             self.propose_group(out)
@@ -327,24 +334,20 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.epoch().is_some_and(|epoch| epoch.has_unconfirmed_responses)
     }
 
-    /// Closes the open group and proposes it. Its origins stay in `pending` until it is applied.
+    /// Closes the open group and proposes it.
+    ///
+    /// The group gets no recovery hint, which only salvage needs. A member never salvages its log, and gets a new copy
+    /// instead.
     pub(in crate::shard) fn propose_group(&mut self, out: &mut Outbox<S>) {
         self.add_digest_to_group();
-        // Recovery hints are needed only for salvage. A member never salvages its log, and gets a
-        // new copy instead.
-        self.touched = None;
-        let group = std::mem::replace(&mut self.group, self.log.new_group());
-        let figures = CommitStats {
-            records: group.records(),
-            bytes: group.bytes(),
-            buffer_bytes: group.capacity(),
-            sync_us: self.timestamper.clock().boottime_us(),
-        };
-        self.reset_group_flags();
-        self.wait_for(Proposal::Commit(Payload::from_group(group)), Some(figures), out);
+        let group = self.close_group();
+        let stats = group.stats();
+        let begun_us = self.timestamper.clock().boottime_us();
+        let proposed = ProposedGroup { pending: group.pending, stats, begun_us };
+        self.wait_for(Proposal::Commit(Payload::from_group(group.buffer)), Some(proposed), out);
     }
 
-    fn wait_for(&mut self, proposal: Proposal, group: Option<CommitStats>, out: &mut Outbox<S>) {
+    fn wait_for(&mut self, proposal: Proposal, group: Option<ProposedGroup>, out: &mut Outbox<S>) {
         let empty_takes = std::mem::take(&mut self.takes.unconfirmed);
         let epoch = self.epoch_mut().expect("only a leader takes input");
         assert!(epoch.waiting.is_none(), "one proposal at a time");
@@ -519,7 +522,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.replica = Some(Box::new(Replica::new(state)));
         self.replica_mut().passes = passes;
         self.set_level_max(level_max)?;
-        self.group = self.log.new_group();
+        self.group = OpenGroup::new(self.log.new_group());
         self.maintenance.restart_at(last.index);
         self.restart_erasure();
         self.set_admission(self.admission.disk_low, self.admission.no_leases);
@@ -540,21 +543,19 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Applies the group in flight and sends its responses. Only this member proposes entries in
     /// its term, one group at a time, so a committed entry with records must be that group.
     fn apply_own_group(&mut self, entry: &Entry, out: &mut Outbox<S>) -> Result<(), Fatal> {
-        let first = entry.payload.records().next().map(|record| record.stamp);
-        let expected = self.pending.first().map(|pending| pending.stamp.0);
-        assert_eq!(first, expected, "the entry is the group in flight");
         let waiting = self.epoch_mut().and_then(|epoch| epoch.waiting.take());
-        let Waiting { group, held } = waiting.expect("a group is in flight");
+        let Waiting { group, held } = waiting.expect("a proposal is in flight");
+        let ProposedGroup { pending, stats, begun_us } = group.expect("the proposal is a group");
+        let first = entry.payload.records().next().map(|record| record.stamp);
+        let expected = pending.first().map(|pending| pending.stamp.0);
+        assert_eq!(first, expected, "the entry is the group in flight");
         self.committed_us = self.timestamper.clock().boottime_us();
-        if let Some(figures) = group {
-            let sync_us = self.committed_us.saturating_sub(figures.sync_us);
-            self.group_scale.record_commit(figures.bytes, sync_us);
-            out.commits.push(CommitStats { sync_us, ..figures });
-        }
+        let sync_us = self.committed_us.saturating_sub(begun_us);
+        self.group_scale.record_commit(stats.bytes, sync_us);
+        out.commits.push(CommitStats { sync_us, ..stats });
         out.replies.extend(held);
-        self.reset_group_flags();
         let appended = Appended { index: entry.id.index, bytes: entry.payload.bytes().clone() };
-        self.apply_group(&appended, out)
+        self.apply_group(pending, &appended, out)
     }
 
     /// Applies the records of another leader epoch. Their effects concern clients that are not connected here.

@@ -85,14 +85,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         request: Box<AckAndPublish>,
     ) -> Result<Option<Done>, WireError> {
         let subscription = subscriptions::id(&self.queue, &request.target)?;
-        let group = &self.group_acks;
+        let group = &self.group.acks;
         if group.has_other_records
             || group.finishing.contains(&(subscription, request.lease.offset))
             || self.is_group_full()
             || !self.pipeline.is_empty()
         {
             self.deferred_acks.push((stream, request));
-            self.awaited |= !self.pending.is_empty();
+            self.group.hurry();
             return Ok(None);
         }
         let (holder, is_open) = match request.holder {
@@ -144,7 +144,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.refuse_writes().map_or(Ok(()), Err)?;
         let topics = topic_ids(&self.queue, &request.topics)?;
         let queue = &mut self.queue;
-        let finishing = &self.group_acks.finishing;
+        let finishing = &self.group.acks.finishing;
         let record = match &request.roles[..] {
             [] => queue.admit_ack_and_publish(ack, &topics, &request.messages, finishing, now),
             roles => {

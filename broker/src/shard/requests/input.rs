@@ -239,9 +239,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return self.send_refusal(refused, out);
         }
         self.refused.push(refused);
-        if !self.pending.is_empty() {
+        if !self.group.is_empty() {
             // Commit now. Otherwise a later batch from this producer could join the group and be acknowledged first.
-            self.awaited = true;
+            self.group.awaited = true;
         } else if self.pipeline.is_empty() {
             self.send_refusals(out);
         }
@@ -249,7 +249,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns whether this producer has a publish that is still waiting for its response.
     fn has_pending_publish(&self, stream: StreamId, handle: ProducerHandle) -> bool {
-        let appended = self.pending.iter().filter_map(|pending| match &pending.origin {
+        let appended = self.group.pending.iter().filter_map(|pending| match &pending.origin {
             Origin::Publish { stream, handle, .. } => Some((*stream, *handle)),
             _ => None,
         });
@@ -305,7 +305,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // producer's last reopen was lost to corruption, it holds an epoch one higher than the state knows, and it must
         // still be fenced.
         let is_known = open.producer_id.as_ref().is_some_and(|name| {
-            let is_first = self.opened.insert((topic, name.clone()));
+            let is_first = self.group.opened.insert((topic, name.clone()));
             !is_first || self.queue.has_producer(topic, name)
         });
         if open.resume.is_none() && is_known {
@@ -429,7 +429,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
         }
-        self.group_offsets += acked;
+        self.group.offsets += acked;
         let awaited = awaited || self.queue.dispatch_waits_for(subscription, session, &acks);
         let record = self.queue.settle_record(subscription, session, acks, entries);
         let origin = Origin::Settle { stream, session, plan };
@@ -445,7 +445,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// With many acks, the delay is measured from the last commit instead of from now. A consumer that limits its
     /// in-flight acks sends no more until it gets a response, so a longer wait would only stall it.
     fn ack_wait_us(&self) -> u64 {
-        if self.group_offsets < ACKS_WORTH_A_SYNC {
+        if self.group.offsets < ACKS_WORTH_A_SYNC {
             return ACK_COMMIT_US;
         }
         (self.committed_us + ACK_COMMIT_US).saturating_sub(self.timestamper.clock().boottime_us())

@@ -115,7 +115,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let own = own.map(|(_, lease, settlement)| (lease, settlement));
         let own = Vec::from_iter(own);
         let now = self.timestamper.now();
-        self.group_offsets += own.len() as u64;
+        self.group.offsets += own.len() as u64;
         let record = self.queue.named_settlements(subscription, by, own, now);
         self.push(&record, Origin::Operation(stream, then(is_logged)));
         Ok(())

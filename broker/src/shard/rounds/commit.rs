@@ -38,7 +38,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Every error is fatal, including a full disk. The log is then poisoned and no record of the group has been
     /// acknowledged.
     pub fn commit_group(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
-        if self.pending.is_empty() {
+        if self.group.is_empty() {
             return Ok(());
         }
         tables::check(&self.queue)?;
@@ -48,35 +48,31 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         // 1. Close the group and start an empty one. Applying a record may add follow-up records to the new group.
         self.add_recovery_hint();
-        let group = std::mem::replace(&mut self.group, self.log.new_group());
-        let records = group.records();
-        let bytes = group.bytes();
-        let buffer_bytes = group.capacity();
+        let group = self.close_group();
+        let stats = group.stats();
         // 2. Write the group as one log entry and block until it is synced. Input that arrives meanwhile waits in the
         //    inbox and forms the next group, so groups grow with the load.
         let before = self.timestamper.clock().boottime_us();
-        let appended = self.log.append_durable(group)?;
+        let appended = self.log.append_durable(group.buffer)?;
         let after = self.timestamper.clock().boottime_us();
         let sync_us = after.saturating_sub(before);
-        out.commits.push(CommitStats { records, bytes, buffer_bytes, sync_us });
-        self.group_scale.record_commit(bytes, sync_us);
-        // 3. Reset the per-group state before `apply_group` can set it again.
-        self.reset_group_flags();
+        out.commits.push(CommitStats { sync_us, ..stats });
+        self.group_scale.record_commit(stats.bytes, sync_us);
         self.committed_us = after;
         self.unconfirmed_since_us = Some(after);
-        // 4. The records are durable, so they may now change the queue and be acknowledged.
-        self.apply_group(&appended, out)?;
+        // 3. The records are durable, so they may now change the queue and be acknowledged.
+        self.apply_group(group.pending, &appended, out)?;
         self.log.set_applied(appended.index);
         Ok(())
     }
 
     /// Returns whether the open group must be committed in this round, regardless of its deadline.
     pub(in crate::shard) fn is_commit_wanted(&self) -> bool {
-        self.awaited || self.is_group_full() || self.is_group_full_of_proposals()
+        self.group.awaited || self.is_group_full() || self.is_group_full_of_proposals()
     }
 
     pub(super) fn is_commit_due(&self) -> bool {
-        self.is_commit_wanted() || self.timestamper.clock().boottime_us() >= self.commit_by_us
+        self.is_commit_wanted() || self.timestamper.clock().boottime_us() >= self.group.commit_by_us
     }
 
     /// Commits the open group if a client is waiting for it, it is full, or its deadline has passed. Before that, the
@@ -112,7 +108,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return Ok(());
         }
         self.add_recovery_hint();
-        match self.log.reserve_for(&self.group) {
+        match self.log.reserve_for(&self.group.buffer) {
             Err(LogError::DiskFull) => {
                 if self.blocked_until_us.replace(now + DISK_FULL_RETRY_US).is_none() {
                     tracing::warn!("the disk is full: nothing is committed until space is freed");
@@ -155,13 +151,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Some(since + CONFIRM_AFTER_US)
     }
 
-    /// Applies the open group, which has become durable, and handles the requests that have waited for it.
+    /// Applies the last closed group, which has become durable, and handles the requests that have waited for it.
     pub(in crate::shard) fn apply_group(
         &mut self,
+        pending: Vec<Pending>,
         appended: &millpond_wal::Appended,
         out: &mut Outbox<S>,
     ) -> Result<(), Fatal> {
-        let pending = self.take_pending();
         self.apply_pending(pending, appended, out)?;
         self.queue.forget_expected();
         self.send_refusals(out);

@@ -1,15 +1,20 @@
 //! The open commit group: its limits, its deadline, and adding records to it.
 
+use std::collections::BTreeSet;
+
 use millpond_protocol::limits::{BATCH_BYTES_TARGET, SETTLE_OFFSETS_MAX};
-use millpond_protocol::{ProducerKey, Timestamp};
+use millpond_protocol::{ProducerKey, Timestamp, TopicId};
 use millpond_queue::{PublishRecord, Record};
+use millpond_wal::Group;
 use millpond_wal::storage::Storage;
 
 use super::scale::SCALE_MAX;
+use super::work::GroupWork;
 use crate::host::clock::Clock;
-use crate::shard::Shard;
 use crate::shard::planted::{self, Bug};
+use crate::shard::requests::ack_and_publish::GroupAcks;
 use crate::shard::respond::Origin;
+use crate::shard::{CommitStats, Shard};
 
 /// The open group is full, and is committed even if more input is waiting, once it has this many bytes. Slow syncs raise
 /// the limit (see `scale`).
@@ -31,7 +36,84 @@ pub const LEASE_COMMIT_US: u64 = 5_000;
 /// would stall if the broker guessed.
 pub const PUBLISH_COMMIT_US: u64 = 2_500;
 
-/// The metadata of one record in the open group.
+/// The records that will form the next log entry, and all state that ends when they do.
+pub(in crate::shard) struct OpenGroup {
+    /// The encoded records.
+    pub buffer: Group,
+    /// One entry per record in `buffer`, in the same order.
+    pub pending: Vec<Pending>,
+    /// The number of offsets that the group's acks cover.
+    pub offsets: u64,
+    pub work: GroupWork,
+    /// The memory of the topics and subscriptions that the group creates.
+    pub queue_bytes: u64,
+    pub acks: GroupAcks,
+    /// The producers to include in the recovery hint, or `None` if the group needs no hint.
+    pub touched: Option<Vec<(TopicId, ProducerKey)>>,
+    /// Named producers that the group opens. The queue does not know them until the group is applied.
+    pub opened: BTreeSet<(TopicId, String)>,
+    /// Whether the group may add or remove sessions, subscriptions or messages. A lease that is proposed from the
+    /// current state and logged after such a record might be invalid.
+    pub invalidates_leases: bool,
+    /// Whether a client is waiting for the group to commit.
+    pub awaited: bool,
+    /// The deadline for committing the group even if no client is waiting.
+    pub commit_by_us: u64,
+    /// Whether a snapshot waits to end the active segment. The group is then committed inline.
+    pub is_roll_wanted: bool,
+}
+
+impl OpenGroup {
+    pub fn new(buffer: Group) -> Self {
+        Self {
+            buffer,
+            pending: Vec::new(),
+            offsets: 0,
+            work: GroupWork::default(),
+            queue_bytes: 0,
+            acks: GroupAcks::default(),
+            touched: None,
+            opened: BTreeSet::new(),
+            invalidates_leases: false,
+            awaited: false,
+            commit_by_us: u64::MAX,
+            is_roll_wanted: false,
+        }
+    }
+
+    /// Makes the group commit in this round, unless it is empty.
+    pub fn hurry(&mut self) {
+        self.awaited |= !self.is_empty();
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.buffer.bytes()
+    }
+}
+
+/// A group that takes no more records. The fields are those of [`OpenGroup`].
+pub(in crate::shard) struct ClosedGroup {
+    pub buffer: Group,
+    pub pending: Vec<Pending>,
+}
+
+impl ClosedGroup {
+    /// Returns the group's measurements. The caller sets `sync_us` once the commit has ended.
+    pub fn stats(&self) -> CommitStats {
+        CommitStats {
+            records: self.buffer.records(),
+            bytes: self.buffer.bytes(),
+            buffer_bytes: self.buffer.capacity(),
+            sync_us: 0,
+        }
+    }
+}
+
+/// The metadata of one record that is not applied yet.
 pub(in crate::shard) struct Pending {
     pub origin: Origin,
     pub kind: u8,
@@ -47,7 +129,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns whether a small input may still join the open group, even if that is full.
     pub(crate) fn has_room_for_small_input(&self) -> bool {
-        self.group.bytes() < GROUP_BYTES_MAX && self.group_offsets < GROUP_OFFSETS_MAX
+        self.group.bytes() < GROUP_BYTES_MAX && self.group.offsets < GROUP_OFFSETS_MAX
     }
 
     pub(crate) fn group_bytes(&self) -> usize {
@@ -57,14 +139,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns whether the open group is full by its size, whatever its work.
     pub(crate) fn is_group_at_size_limit(&self) -> bool {
         self.group_capacity_left() == 0
-            || self.pending.len() >= GROUP_RECORDS_MAX
-            || self.group_offsets >= GROUP_OFFSETS_MAX
+            || self.group.pending.len() >= GROUP_RECORDS_MAX
+            || self.group.offsets >= GROUP_OFFSETS_MAX
     }
 
     /// Returns whether a record is in the open group or in flight, whether to the disk or to the cluster.
     #[must_use]
     pub fn has_unapplied_records(&self) -> bool {
-        !self.pending.is_empty() || !self.pipeline.is_empty() || self.is_waiting()
+        !self.group.is_empty() || !self.pipeline.is_empty() || self.is_waiting()
     }
 
     /// Returns how many more bytes fit in the open group.
@@ -76,7 +158,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Reserves buffer space for `bytes` more, up to the group's remaining capacity plus the batch that overfills it.
     pub fn reserve_group(&mut self, bytes: usize) {
-        self.group.reserve(bytes.min(self.group_capacity_left() + BATCH_BYTES_TARGET));
+        self.group.buffer.reserve(bytes.min(self.group_capacity_left() + BATCH_BYTES_TARGET));
     }
 
     /// Reserves buffer space for a full group. Otherwise the buffer would be reallocated twice as it grows.
@@ -84,30 +166,20 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.reserve_group(usize::MAX);
     }
 
-    pub(in crate::shard) fn reset_group_flags(&mut self) {
-        self.awaited = false;
-        self.invalidates_leases = false;
-        self.commit_by_us = u64::MAX;
-        self.group_offsets = 0;
-        self.group_queue_bytes = 0;
-        self.group_work = Default::default();
-        self.opened.clear();
-        self.group_acks = Default::default();
-        self.pipeline.is_roll_wanted = false;
-    }
-
-    /// Returns the metadata of the group that has just been closed.
-    pub(super) fn take_pending(&mut self) -> Vec<Pending> {
+    /// Closes the open group, and opens an empty one.
+    pub(in crate::shard) fn close_group(&mut self) -> ClosedGroup {
+        let mut next = OpenGroup::new(self.log.new_group());
         // The next group is usually about as large.
-        let next = Vec::with_capacity(self.pending.len());
-        std::mem::replace(&mut self.pending, next)
+        next.pending.reserve_exact(self.group.pending.len());
+        let OpenGroup { buffer, pending, .. } = std::mem::replace(&mut self.group, next);
+        ClosedGroup { buffer, pending }
     }
 
     /// Adds a record that a client is waiting for. The group is committed in this round.
     pub(in crate::shard) fn push(&mut self, record: &Record<'_>, origin: Origin) {
-        self.awaited = true;
+        self.group.awaited = true;
         let is_overlooked = planted::is(Bug::LeaseBehindEdit) && matches!(record, Record::Edit(_));
-        self.invalidates_leases |= !is_overlooked
+        self.group.invalidates_leases |= !is_overlooked
             && !matches!(
                 record,
                 Record::Admitted(_)
@@ -143,7 +215,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     pub(in crate::shard) fn commit_within(&mut self, us: u64) {
         let now = self.timestamper.clock().boottime_us();
-        self.commit_by_us = self.commit_by_us.min(now.saturating_add(us));
+        self.group.commit_by_us = self.group.commit_by_us.min(now.saturating_add(us));
     }
 
     /// Adds a record to the open group, and returns its expected work.
@@ -153,35 +225,39 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.scratch.clear();
         match record {
             Record::Admitted(publish) | Record::Append(publish) => {
-                self.group.push(stamp.0, kind, &[&publish.header(), publish.messages]);
+                self.group.buffer.push(stamp.0, kind, &[&publish.header(), publish.messages]);
             }
             Record::Keyed(keyed) => {
                 let header = keyed.frame(&mut self.scratch);
-                self.group.push(stamp.0, kind, &[&header, keyed.publish.messages, &self.scratch]);
+                self.group.buffer.push(
+                    stamp.0,
+                    kind,
+                    &[&header, keyed.publish.messages, &self.scratch],
+                );
             }
             Record::AckAndPublish(acking) => {
                 let header = acking.frame(&mut self.scratch);
-                self.group.push(stamp.0, kind, &[&header, acking.messages, &self.scratch]);
+                self.group.buffer.push(stamp.0, kind, &[&header, acking.messages, &self.scratch]);
             }
             Record::Group(jobs) => {
                 let header = jobs.frame(&mut self.scratch);
-                self.group.push(stamp.0, kind, &[&header, jobs.messages, &self.scratch]);
+                self.group.buffer.push(stamp.0, kind, &[&header, jobs.messages, &self.scratch]);
             }
             other => {
                 if matches!(other.without_rules(), Record::TopicUpdate { .. }) {
                     self.queue.expect_topic_update(stamp);
                 }
                 other.encode(&mut self.scratch);
-                self.group.push(stamp.0, kind, &[&self.scratch]);
+                self.group.buffer.push(stamp.0, kind, &[&self.scratch]);
             }
         }
         self.forecast_record(record, &origin);
-        self.pending.push(Pending { origin, kind, stamp });
+        self.group.pending.push(Pending { origin, kind, stamp });
         let work = self.queue.expected_work(record);
-        self.group_work.total += work;
-        self.group_queue_bytes += self.queue.fixed_bytes_of(record);
+        self.group.work.total += work;
+        self.group.queue_bytes += self.queue.fixed_bytes_of(record);
         self.touch(record);
-        self.group_acks.note(record);
+        self.group.acks.note(record);
         self.queue.expect(record, stamp);
         work
     }
@@ -189,7 +265,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Notes whether `record` makes the group need a recovery hint, and which producer the hint must include.
     fn touch(&mut self, record: &Record<'_>) {
         if let Some(PublishRecord { topic, producer, .. }) = record.as_publish() {
-            let touched = self.touched.get_or_insert_default();
+            let touched = self.group.touched.get_or_insert_default();
             if touched.last() != Some(&(topic, producer)) {
                 touched.push((topic, producer));
             }
@@ -205,13 +281,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             _ => return,
         };
         let topics = outputs.iter().map(|output| (output.topic, ProducerKey(0)));
-        self.touched.get_or_insert_default().extend(topics);
+        self.group.touched.get_or_insert_default().extend(topics);
     }
 
     /// Ends the open group with a recovery hint, which records counters from the state before the group. If earlier
     /// entries are ever lost, salvage uses the hint to work out their effects.
     pub(in crate::shard) fn add_recovery_hint(&mut self) {
-        let Some(touched) = self.touched.take() else {
+        let Some(touched) = self.group.touched.take() else {
             return;
         };
         let mut hint = std::mem::take(&mut self.scratch);
@@ -223,8 +299,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let kind = record.kind();
         record.encode(&mut hint);
         let stamp = self.timestamper.next();
-        self.group.push(stamp.0, kind, &[&hint]);
+        self.group.buffer.push(stamp.0, kind, &[&hint]);
         self.scratch = hint;
-        self.pending.push(Pending { origin: Origin::Own, kind, stamp });
+        self.group.pending.push(Pending { origin: Origin::Own, kind, stamp });
     }
 }

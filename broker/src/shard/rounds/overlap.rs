@@ -41,8 +41,6 @@ pub(in crate::shard) struct Pipeline {
     in_flight: VecDeque<EntryInFlight>,
     /// That of the open group. `None` if the group cannot overlap.
     forecast: Option<Forecast>,
-    /// Whether a snapshot waits to end the active segment. The next commit is then inline.
-    pub is_roll_wanted: bool,
     has_logged_wrong_hint: bool,
 }
 
@@ -124,7 +122,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.queue.revise_expected();
         self.queue.set_entries_in_flight(self.pipeline.in_flight.len());
         if self.pipeline.is_empty() {
-            if self.pending.is_empty() {
+            if self.group.is_empty() {
                 self.send_refusals(out);
             }
             self.start_deferred_acks(out);
@@ -141,7 +139,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let now_us = self.timestamper.clock().boottime_us();
         now_us >= self.patience_end_us()
             || self.has_deferred_requests()
-            || !self.pending.is_empty() && self.is_commit_due() && !self.may_overlap()
+            || !self.group.is_empty() && self.is_commit_due() && !self.may_overlap()
     }
 
     /// Returns whether the recovery hint of an applied entry has differed from the state at its start. That is a bug.
@@ -152,7 +150,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Adds a record that is about to join the open group to that group's forecast.
     pub(super) fn forecast_record(&mut self, record: &Record<'_>, origin: &Origin) {
-        if self.pending.is_empty() {
+        if self.group.is_empty() {
             self.pipeline.forecast = self.is_overlap_allowed().then(Forecast::default);
             if self.pipeline.forecast.is_some() {
                 self.log.prepare_overlap();
@@ -173,18 +171,18 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Publishes for which takes are waiting are committed inline. A take can share the sync of a publish only while no other
     /// publish to that topic is in flight, and would otherwise get its message a whole sync later.
     pub(super) fn may_overlap(&self) -> bool {
-        if self.pipeline.forecast.is_none() || self.pending.is_empty() {
+        if self.pipeline.forecast.is_none() || self.group.is_empty() {
             return false;
         }
-        let hint_parts = self.touched.as_ref().map_or(0, |touched| touched.len() + 1);
+        let hint_parts = self.group.touched.as_ref().map_or(0, |touched| touched.len() + 1);
         let bytes = self.group.bytes() + hint_parts * HINT_PART_BYTES_MAX;
         self.is_overlap_allowed()
-            && !self.pipeline.is_roll_wanted
+            && !self.group.is_roll_wanted
             && self.blocked_until_us.is_none()
             && !self.has_deferred_requests()
             && !self.is_group_full()
             && !self.is_group_full_of_proposals()
-            && self.log.can_overlap(bytes, self.group.records() + 1)
+            && self.log.can_overlap(bytes, self.group.buffer.records() + 1)
             && !self.queue.has_takes_waiting_for_expected()
     }
 
@@ -214,19 +212,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         tables::check(&self.queue)?;
         let forecast = self.pipeline.forecast.take().expect("may_overlap found a forecast");
         self.add_recovery_hint();
-        let group = std::mem::replace(&mut self.group, self.log.new_group());
-        let stats = CommitStats {
-            records: group.records(),
-            bytes: group.bytes(),
-            buffer_bytes: group.capacity(),
-            sync_us: 0,
-        };
-        self.log.begin_append(group, &mut out.writes)?;
-        let pending = self.take_pending();
+        let group = self.close_group();
+        let stats = group.stats();
+        self.log.begin_append(group.buffer, &mut out.writes)?;
         let is_lone = self.pipeline.is_empty();
-        let entry = EntryInFlight { pending, forecast, stats, begun_us, is_lone };
+        let entry = EntryInFlight { pending: group.pending, forecast, stats, begun_us, is_lone };
         self.pipeline.in_flight.push_back(entry);
-        self.reset_group_flags();
         // A lease must share the entry of the publish that it rests on. Between the two, dispatch would offer its
         // message again.
         self.queue.forget_expected();

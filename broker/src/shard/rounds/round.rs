@@ -24,7 +24,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             now: self.timestamper.now(),
             appended: &out.fresh,
             is_follower: self.is_follower(),
-            has_pending: !self.pending.is_empty() || !self.pipeline.is_empty(),
+            has_pending: self.has_unapplied_records(),
             queue: &mut self.queue,
         }
     }

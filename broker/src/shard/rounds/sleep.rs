@@ -67,7 +67,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return self.maintenance.wait_us(clock_us).min(confirm_us);
         }
         // An open group that overlaps waits for its turn. The end of a write wakes the caller too.
-        let due_us = if self.is_commit_wanted() { 0 } else { self.commit_by_us };
+        let due_us = if self.is_commit_wanted() { 0 } else { self.group.commit_by_us };
         let commit_us = due_us.max(self.next_turn_us()).min(self.patience_end_us());
         let commit = commit_us.saturating_sub(clock_us);
         if self.more_to_dispatch || commit == 0 || !self.takes.unconfirmed.is_empty() {

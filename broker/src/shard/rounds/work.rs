@@ -31,11 +31,11 @@ pub(in crate::shard) struct GroupWork {
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns whether the work of the open group's inputs has reached its limit.
     pub(crate) fn is_group_full_of_inputs(&self) -> bool {
-        self.group_work.total - self.group_work.proposed >= self.group_work_max()
+        self.group.work.total - self.group.work.proposed >= self.group_work_max()
     }
 
     pub(in crate::shard) fn is_group_full_of_proposals(&self) -> bool {
-        self.group_work.proposed >= self.group_work_max()
+        self.group.work.proposed >= self.group_work_max()
     }
 
     fn group_work_max(&self) -> u64 {

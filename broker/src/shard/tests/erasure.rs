@@ -1,5 +1,6 @@
 //! Tests that removed messages leave every file in time, and that nothing else does.
 
+use millpond_protocol::TopicId;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::TopicRules;

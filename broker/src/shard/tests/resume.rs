@@ -1,5 +1,7 @@
 //! Tests that resuming sessions are given their leases in bounded rounds.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 /// Opens a session that holds `count` leases, and breaks its connection.

@@ -62,7 +62,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let now = self.timestamper.now();
         let next = self.next_wakeup(now);
         if self.has_unapplied_records() || next.is_some_and(|next| next <= now) {
-            self.awaited |= !self.pending.is_empty();
+            self.group.hurry();
             return TimeStep::Working;
         }
         if self.is_marking_for_erasure() {

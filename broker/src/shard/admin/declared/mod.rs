@@ -204,7 +204,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut before = Vec::new();
         for part in &declare.parts {
             let object = &part.seen.object;
-            let is_pending = self.pending.iter().any(|pending| {
+            let is_pending = self.group.pending.iter().any(|pending| {
                 matches!(&pending.origin, Origin::Command(command) if command.configures.contains(object))
             });
             if is_pending || observe(&self.queue, &part.name, now).as_ref() != Some(&part.seen) {

@@ -72,10 +72,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let now = self.timestamper.now().max(self.queue.last_timestamp());
         self.timestamper.set(now);
         self.push(record, Origin::Own);
-        let group = std::mem::replace(&mut self.group, self.log.new_group());
-        self.step_down();
+        let payload = Payload::from_group(self.close_group().buffer);
         let index = self.log.durable().next();
-        let entry = Entry { id: EntryId { term, index }, payload: Payload::from_group(group) };
+        let entry = Entry { id: EntryId { term, index }, payload };
         if !self.append_entry(&entry)? {
             return Err(LogError::DiskFull.into());
         }

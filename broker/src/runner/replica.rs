@@ -286,7 +286,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     /// Parks until there is something to do. Returns false if every sender has been dropped.
     fn wait_as_replica(&mut self) -> bool {
         let is_waiting = self.shard.is_waiting();
-        let mut wait = if is_waiting { WAIT_MAX } else { Duration::from_micros(self.wait_us()) };
+        let mut wait = if is_waiting { WAIT_MAX } else { self.sleep_time() };
         if !self.replica.writes.is_empty() || self.replica.install.is_some() {
             // Maintenance may be paused or blocked, so its own deadlines must not make this thread spin.
             wait = WAIT_MAX;

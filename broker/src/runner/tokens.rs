@@ -153,9 +153,9 @@ impl TokenMirror {
     }
 
     /// Returns the microseconds until the next token expires. Calls `now` only if some token expires.
-    pub fn wait_us(&self, now: impl FnOnce() -> Timestamp) -> u64 {
+    pub fn wait_us(&self, now: impl FnOnce() -> Timestamp) -> Option<u64> {
         let period = self.period.as_ref();
-        period.map_or(u64::MAX, |period| period.end.0.saturating_sub(now().0))
+        period.map(|period| period.end.0.saturating_sub(now().0))
     }
 
     /// Copies the tokens of `queue`, and returns the names of those that have just expired.
@@ -240,7 +240,7 @@ mod tests {
         let mut mirror = TokenMirror::default();
         add(&mut queue, "a", 1, Some(100));
         assert!(mirror.copy(&queue, Timestamp(10)).is_empty());
-        assert_eq!(mirror.wait_us(|| Timestamp(40)), 60);
+        assert_eq!(mirror.wait_us(|| Timestamp(40)), Some(60));
         assert!(mirror.is_current(queue.token_changes(), || Timestamp(99)));
         assert!(!mirror.is_current(queue.token_changes(), || Timestamp(100)));
 

@@ -73,7 +73,7 @@ pub(crate) use self::rounds::round::Round;
 use self::rounds::scale::GroupScale;
 pub(crate) use self::rounds::work::GROUP_WORK_MAX;
 use self::time::clock_steps;
-use crate::host::clock::{ANCHOR_BYTES, Clock, Timestamper};
+use crate::host::clock::{ANCHOR_BYTES, BootTime, Clock, Timestamper};
 
 /// An error after which the shard must stop at once. The process exits without acknowledging anything further.
 #[derive(Debug, thiserror::Error)]
@@ -131,13 +131,13 @@ pub struct Shard<S: Storage, C: Clock> {
     /// Publishes that were refused while a group was open. Their responses follow the group's.
     refused: Vec<input::RefusedPublish>,
     /// Set while a full disk blocks the open group: the time of the next attempt.
-    blocked_until_us: Option<u64>,
+    blocked_until: Option<BootTime>,
     /// When the last commit finished.
-    committed_us: u64,
+    committed_at: BootTime,
     /// When the last commit finished, if nothing has confirmed it yet.
-    unconfirmed_since_us: Option<u64>,
+    unconfirmed_since: Option<BootTime>,
     /// When the shard last ran, or when it planned to wake up. Used to detect stalls.
-    expected_us: u64,
+    expected_at: BootTime,
     attached: BTreeMap<SessionId, Attachment>,
     resumes: Resumes,
     /// Unconfirmed seeks. Kept apart from `attached`, because the connection may break before the client learns of the
@@ -169,7 +169,7 @@ pub struct Shard<S: Storage, C: Clock> {
     table_bytes: u64,
     /// The memory budget of topics and subscriptions.
     queue_bytes_max: u64,
-    next_drop_report_us: u64,
+    next_drop_report: BootTime,
     history_pressure: history::HistoryPressure,
     save_pressure: requests::saved_values::SavePressure,
     clock_steps: clock_steps::ClockSteps,

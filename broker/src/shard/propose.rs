@@ -54,7 +54,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn dispatch_time(&mut self) -> Option<Timestamp> {
         // A group that waits for the writes in flight may invalidate any lease that is logged behind it.
         let is_held = self.admission.read_only
-            || self.blocked_until_us.is_some()
+            || self.blocked_until.is_some()
             || self.is_follower()
             || self.group.invalidates_leases && self.log.has_writes_in_flight();
         (!is_held).then(|| self.timestamper.now())

@@ -18,6 +18,7 @@
 //! All of the shard's deadlines and timers use this clock.
 
 mod anchor;
+mod boot_time;
 mod kept;
 
 use std::io;
@@ -31,6 +32,7 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 
 pub use self::anchor::ANCHOR_BYTES;
 use self::anchor::Anchor;
+pub(crate) use self::boot_time::BootTime;
 pub(crate) use self::kept::KeptTime;
 use crate::host::platform::{BOOT_CLOCK, read_proc};
 use crate::host::small_file::{Readers, read_if_exists, replace};
@@ -290,6 +292,11 @@ impl<C: Clock> Timestamper<C> {
     #[must_use]
     pub fn clock(&self) -> &C {
         &self.clock
+    }
+
+    /// Reads the boot clock.
+    pub(crate) fn boot_time(&self) -> BootTime {
+        BootTime(self.clock.boottime_us())
     }
 
     /// Returns the anchor that [`Self::restore`] needs after a restart. Save it at startup and at shutdown.

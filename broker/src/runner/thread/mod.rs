@@ -570,22 +570,23 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         }
     }
 
-    /// Returns the microseconds until the shard has work or a token expires.
-    pub(super) fn wait_us(&mut self) -> u64 {
+    /// Returns the time until the shard has work or a token expires.
+    pub(super) fn sleep_time(&mut self) -> Duration {
         let expiry_us = self.tokens.wait_us(|| self.shard.now());
-        self.shard.wait_us().min(expiry_us)
+        let work_us = self.shard.wait_us();
+        Duration::from_micros(expiry_us.map_or(work_us, |us| us.min(work_us)))
     }
 
     /// Parks until a message arrives or the shard has work. Returns false if every sender has been dropped.
     fn wait(&mut self) -> bool {
         if !self.shard.accepts_input() {
-            std::thread::sleep(Duration::from_micros(self.wait_us()));
+            std::thread::sleep(self.sleep_time());
             return true;
         }
         if !self.is_idle() {
             return true;
         }
-        let until = Instant::now() + Duration::from_micros(self.wait_us());
+        let until = Instant::now() + self.sleep_time();
         while self.is_idle() {
             match self.messages.try_recv() {
                 Ok(message) => self.received.push_back(message),

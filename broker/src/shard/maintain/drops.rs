@@ -10,9 +10,10 @@ const REPORT_INTERVAL_US: u64 = 5_000_000;
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Reports new drops, unless the last report is too recent.
-    pub(in crate::shard) fn report_drops_if_due(&mut self, clock_us: u64) {
-        if clock_us >= self.next_drop_report_us && self.report_drops() {
-            self.next_drop_report_us = clock_us + REPORT_INTERVAL_US;
+    pub(in crate::shard) fn report_drops_if_due(&mut self) {
+        let now = self.timestamper.boot_time();
+        if now >= self.next_drop_report && self.report_drops() {
+            self.next_drop_report = now.plus_us(REPORT_INTERVAL_US);
         }
     }
 

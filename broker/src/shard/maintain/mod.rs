@@ -290,8 +290,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         // Every round: advance the pending snapshot, and start the work items that are cheap to check for.
         self.advance_snapshot(out)?;
+        self.report_drops_if_due();
         let clock_us = self.timestamper.clock().boottime_us();
-        self.report_drops_if_due(clock_us);
         self.erase(clock_us, out)?;
         self.plan_snapshot(clock_us)?;
         self.plan_durable_index(clock_us, out);

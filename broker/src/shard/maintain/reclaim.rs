@@ -53,7 +53,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.maintenance.postponed_marks.clear();
         }
         // While a full disk blocks the open group, every scan would add the same records to it again.
-        let mut runs_left = match self.blocked_until_us {
+        let mut runs_left = match self.blocked_until {
             Some(_) => 0,
             None => RECLAIM_RUNS_MAX,
         };

@@ -161,7 +161,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return Err(MemberError::Corrupt("its log cannot be replayed".to_owned()).into());
         }
         let group = OpenGroup::new(log.new_group());
-        let expected_us = timestamper.clock().boottime_us();
+        let expected_at = timestamper.boot_time();
         let mut shard = Self {
             maintenance: Maintenance::new(
                 snapshot_every_bytes,
@@ -179,10 +179,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             group_scale: Default::default(),
             pipeline: Default::default(),
             refused: Vec::new(),
-            blocked_until_us: None,
-            committed_us: 0,
-            unconfirmed_since_us: None,
-            expected_us,
+            blocked_until: None,
+            committed_at: Default::default(),
+            unconfirmed_since: None,
+            expected_at,
             attached: std::collections::BTreeMap::new(),
             resumes: Default::default(),
             pending_seeks: std::collections::BTreeMap::new(),
@@ -198,7 +198,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             effects: Vec::new(),
             proposals: Vec::new(),
             scratch: Vec::new(),
-            next_drop_report_us: 0,
+            next_drop_report: Default::default(),
             history_pressure: Default::default(),
             save_pressure: Default::default(),
             clock_steps,

@@ -20,7 +20,7 @@ use millpond_wal::{Appended, EntryKind, Import, LogError, LogIndex, Payload, Rec
 
 use super::digest::Passes;
 use super::member::{self, Corruption, EntryId, MemberError, MemberState, Membership, Vote};
-use crate::host::clock::Clock;
+use crate::host::clock::{BootTime, Clock};
 use crate::shard::io::{Outbox, Output, StreamId};
 pub use crate::shard::maintain::ReclaimRequest;
 use crate::shard::maintain::{RECLAIM_RUNS_MAX, place_of};
@@ -91,7 +91,7 @@ struct Waiting {
 struct ProposedGroup {
     pending: Vec<Pending>,
     stats: CommitStats,
-    begun_us: u64,
+    begun: BootTime,
 }
 
 impl Replica {
@@ -132,7 +132,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !planted::is(Bug::LeaderClockNotAdvanced) {
             self.timestamper.set(now);
         }
-        self.expected_us = self.timestamper.clock().boottime_us();
+        self.expected_at = self.timestamper.boot_time();
         let recovery_epoch = self.queue.recovery_epoch() + 1;
         self.replica_mut().epoch = Some(LeaderEpoch {
             term,
@@ -342,8 +342,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.add_digest_to_group();
         let group = self.close_group();
         let stats = group.stats();
-        let begun_us = self.timestamper.clock().boottime_us();
-        let proposed = ProposedGroup { pending: group.pending, stats, begun_us };
+        let begun = self.timestamper.boot_time();
+        let proposed = ProposedGroup { pending: group.pending, stats, begun };
         self.wait_for(Proposal::Commit(Payload::from_group(group.buffer)), Some(proposed), out);
     }
 
@@ -412,7 +412,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         }
         if !is_full {
-            self.unconfirmed_since_us = Some(self.timestamper.clock().boottime_us());
+            self.unconfirmed_since = Some(self.timestamper.boot_time());
         }
         Ok(count)
     }
@@ -545,12 +545,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn apply_own_group(&mut self, entry: &Entry, out: &mut Outbox<S>) -> Result<(), Fatal> {
         let waiting = self.epoch_mut().and_then(|epoch| epoch.waiting.take());
         let Waiting { group, held } = waiting.expect("a proposal is in flight");
-        let ProposedGroup { pending, stats, begun_us } = group.expect("the proposal is a group");
+        let ProposedGroup { pending, stats, begun } = group.expect("the proposal is a group");
         let first = entry.payload.records().next().map(|record| record.stamp);
         let expected = pending.first().map(|pending| pending.stamp.0);
         assert_eq!(first, expected, "the entry is the group in flight");
-        self.committed_us = self.timestamper.clock().boottime_us();
-        let sync_us = self.committed_us.saturating_sub(begun_us);
+        self.committed_at = self.timestamper.boot_time();
+        let sync_us = self.committed_at.us_since(begun);
         self.group_scale.record_commit(stats.bytes, sync_us);
         out.commits.push(CommitStats { sync_us, ..stats });
         out.replies.extend(held);

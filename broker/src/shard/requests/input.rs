@@ -220,7 +220,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "the disks of most cluster members are nearly full; free space, then send again";
             return Some(WireError::new(ErrorCode::DiskLow, text).retry_after(DISK_RETRY_MS));
         }
-        let is_full = self.admission.disk_low || self.blocked_until_us.is_some();
+        let is_full = self.admission.disk_low || self.blocked_until.is_some();
         let disk_low = is_full.then(|| {
             let text =
                 "the broker's disk is nearly full; free space or raise the limit, then send again";
@@ -233,8 +233,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ///
     /// While a full disk blocks the group, the response waits only if the same producer has an earlier batch pending.
     fn refuse_publish(&mut self, refused: RefusedPublish, out: &mut Outbox<S>) {
-        if self.blocked_until_us.is_some()
-            && !self.has_pending_publish(refused.stream, refused.handle)
+        if self.blocked_until.is_some() && !self.has_pending_publish(refused.stream, refused.handle)
         {
             return self.send_refusal(refused, out);
         }
@@ -448,7 +447,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.group.offsets < ACKS_WORTH_A_SYNC {
             return ACK_COMMIT_US;
         }
-        (self.committed_us + ACK_COMMIT_US).saturating_sub(self.timestamper.clock().boottime_us())
+        self.timestamper.boot_time().us_until(self.committed_at.plus_us(ACK_COMMIT_US))
     }
 
     fn extend(

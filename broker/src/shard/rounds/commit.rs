@@ -6,7 +6,7 @@ use millpond_wal::LogError;
 use millpond_wal::storage::Storage;
 
 use super::group::Pending;
-use crate::host::clock::Clock;
+use crate::host::clock::{BootTime, Clock};
 use crate::shard::io::Outbox;
 use crate::shard::records::applying;
 use crate::shard::respond::Origin;
@@ -22,13 +22,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// one log entry.
     #[must_use]
     pub fn accepts_input(&self) -> bool {
-        self.blocked_until_us.is_none() || !self.is_group_full()
+        self.blocked_until.is_none() || !self.is_group_full()
     }
 
     /// Returns whether a full disk is blocking the open group.
     #[must_use]
     pub fn is_blocked_on_disk(&self) -> bool {
-        self.blocked_until_us.is_some()
+        self.blocked_until.is_some()
             || self.replica.as_ref().is_some_and(|replica| replica.is_disk_full)
     }
 
@@ -52,14 +52,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let stats = group.stats();
         // 2. Write the group as one log entry and block until it is synced. Input that arrives meanwhile waits in the
         //    inbox and forms the next group, so groups grow with the load.
-        let before = self.timestamper.clock().boottime_us();
+        let before = self.timestamper.boot_time();
         let appended = self.log.append_durable(group.buffer)?;
-        let after = self.timestamper.clock().boottime_us();
-        let sync_us = after.saturating_sub(before);
+        let after = self.timestamper.boot_time();
+        let sync_us = after.us_since(before);
         out.commits.push(CommitStats { sync_us, ..stats });
         self.group_scale.record_commit(stats.bytes, sync_us);
-        self.committed_us = after;
-        self.unconfirmed_since_us = Some(after);
+        self.committed_at = after;
+        self.unconfirmed_since = Some(after);
         // 3. The records are durable, so they may now change the queue and be acknowledged.
         self.apply_group(group.pending, &appended, out)?;
         self.log.set_applied(appended.index);
@@ -72,7 +72,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     pub(super) fn is_commit_due(&self) -> bool {
-        self.is_commit_wanted() || self.timestamper.clock().boottime_us() >= self.group.commit_by_us
+        self.is_commit_wanted()
+            || self.group.commit_by.is_some_and(|at| self.timestamper.boot_time() >= at)
     }
 
     /// Commits the open group if a client is waiting for it, it is full, or its deadline has passed. Before that, the
@@ -103,14 +104,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             // A member finds out about its disk when it appends the entry.
             return self.commit_group(out);
         }
-        let now = self.timestamper.clock().boottime_us();
-        if self.blocked_until_us.is_some_and(|until| now < until) {
+        let now = self.timestamper.boot_time();
+        if self.blocked_until.is_some_and(|until| now < until) {
             return Ok(());
         }
         self.add_recovery_hint();
         match self.log.reserve_for(&self.group.buffer) {
             Err(LogError::DiskFull) => {
-                if self.blocked_until_us.replace(now + DISK_FULL_RETRY_US).is_none() {
+                if self.blocked_until.replace(now.plus_us(DISK_FULL_RETRY_US)).is_none() {
                     tracing::warn!("the disk is full: nothing is committed until space is freed");
                     self.refuse_waiting_takes(out);
                 }
@@ -118,7 +119,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             Err(error) => Err(error.into()),
             Ok(()) => {
-                if self.blocked_until_us.take().is_some() {
+                if self.blocked_until.take().is_some() {
                     tracing::warn!("disk space is available again: commits resume");
                     // Report the stall before applying the group, so that sessions and leases that start in it are not
                     // credited with time from before they existed.
@@ -134,21 +135,21 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Any later entry proves that an earlier one was synced. With the marker, recovery can tell corruption of the last
     /// commit from a torn write.
     pub fn confirm_if_due(&mut self) -> Result<(), Fatal> {
-        let now = self.timestamper.clock().boottime_us();
-        if self.confirm_at_us().is_some_and(|at| now >= at) {
-            self.unconfirmed_since_us = None;
+        let now = self.timestamper.boot_time();
+        if self.confirm_at().is_some_and(|at| now >= at) {
+            self.unconfirmed_since = None;
             match self.log.write_commit_marker() {
-                Err(LogError::DiskFull) => self.unconfirmed_since_us = Some(now),
+                Err(LogError::DiskFull) => self.unconfirmed_since = Some(now),
                 result => result?,
             }
         }
         Ok(())
     }
 
-    /// Returns when the next commit marker is due, by the boot clock. None is while writes are in flight.
-    pub(super) fn confirm_at_us(&self) -> Option<u64> {
-        let since = self.unconfirmed_since_us.filter(|_| !self.log.has_writes_in_flight())?;
-        Some(since + CONFIRM_AFTER_US)
+    /// Returns when the next commit marker is due. None is while writes are in flight.
+    pub(super) fn confirm_at(&self) -> Option<BootTime> {
+        let since = self.unconfirmed_since.filter(|_| !self.log.has_writes_in_flight())?;
+        Some(since.plus_us(CONFIRM_AFTER_US))
     }
 
     /// Applies the last closed group, which has become durable, and handles the requests that have waited for it.

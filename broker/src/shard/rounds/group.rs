@@ -10,7 +10,7 @@ use millpond_wal::storage::Storage;
 
 use super::scale::SCALE_MAX;
 use super::work::GroupWork;
-use crate::host::clock::Clock;
+use crate::host::clock::{BootTime, Clock};
 use crate::shard::planted::{self, Bug};
 use crate::shard::requests::ack_and_publish::GroupAcks;
 use crate::shard::respond::Origin;
@@ -58,7 +58,7 @@ pub(in crate::shard) struct OpenGroup {
     /// Whether a client is waiting for the group to commit.
     pub awaited: bool,
     /// The deadline for committing the group even if no client is waiting.
-    pub commit_by_us: u64,
+    pub commit_by: Option<BootTime>,
     /// Whether a snapshot waits to end the active segment. The group is then committed inline.
     pub is_roll_wanted: bool,
 }
@@ -76,7 +76,7 @@ impl OpenGroup {
             opened: BTreeSet::new(),
             invalidates_leases: false,
             awaited: false,
-            commit_by_us: u64::MAX,
+            commit_by: None,
             is_roll_wanted: false,
         }
     }
@@ -214,8 +214,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     pub(in crate::shard) fn commit_within(&mut self, us: u64) {
-        let now = self.timestamper.clock().boottime_us();
-        self.group.commit_by_us = self.group.commit_by_us.min(now.saturating_add(us));
+        let at = self.timestamper.boot_time().plus_us(us);
+        self.group.commit_by = Some(self.group.commit_by.map_or(at, |earlier| earlier.min(at)));
     }
 
     /// Adds a record to the open group, and returns its expected work.

@@ -19,7 +19,7 @@ use millpond_wal::{Appended, ENTRIES_IN_FLIGHT_MAX, WriteDone};
 
 use super::group::Pending;
 use super::pacer::{Overlap, Pacer};
-use crate::host::clock::Clock;
+use crate::host::clock::{BootTime, Clock};
 use crate::shard::io::Outbox;
 use crate::shard::planted::{self, Bug};
 use crate::shard::respond::Origin;
@@ -49,7 +49,7 @@ struct EntryInFlight {
     forecast: Forecast,
     /// `sync_us` is set once the entry is written.
     stats: CommitStats,
-    begun_us: u64,
+    begun: BootTime,
     /// Whether it began with no other entry in flight.
     is_lone: bool,
 }
@@ -93,16 +93,18 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let Some(index) = self.log.finish_write(done)? else {
             return Ok(());
         };
-        let position = (index.0 - self.log.durable().next().0) as usize;
+        let oldest = self.log.durable().next();
+        assert!(oldest <= index, "an entry in flight is not durable yet");
+        let position = (index.0 - oldest.0) as usize;
         let entry = &mut self.pipeline.in_flight[position];
         entry.stats.sync_us = took_us;
-        let ended_us = entry.begun_us + took_us;
+        let ended = entry.begun.plus_us(took_us);
         if entry.is_lone {
             self.group_scale.record_commit(entry.stats.bytes, took_us);
-            self.pipeline.pacer.note_lone_write(ended_us);
+            self.pipeline.pacer.note_lone_write(ended);
         } else {
             let lone_us = self.group_scale.lone_us();
-            self.pipeline.pacer.note_overlapping_write(took_us, lone_us, ended_us);
+            self.pipeline.pacer.note_overlapping_write(took_us, lone_us, ended);
         }
         Ok(())
     }
@@ -115,8 +117,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let entry = self.pipeline.in_flight.pop_front().expect("the log has the same entries");
         self.check_hint(&entry.pending, &appended)?;
         out.commits.push(entry.stats);
-        self.committed_us = self.timestamper.clock().boottime_us();
-        self.unconfirmed_since_us = Some(self.committed_us);
+        self.committed_at = self.timestamper.boot_time();
+        self.unconfirmed_since = Some(self.committed_at);
         self.apply_pending(entry.pending, &appended, out)?;
         self.log.set_applied(appended.index);
         self.queue.revise_expected();
@@ -136,8 +138,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.log.has_writes_in_flight() {
             return false;
         }
-        let now_us = self.timestamper.clock().boottime_us();
-        now_us >= self.patience_end_us()
+        let now = self.timestamper.boot_time();
+        self.patience_end().is_some_and(|end| now >= end)
             || self.has_deferred_requests()
             || !self.group.is_empty() && self.is_commit_due() && !self.may_overlap()
     }
@@ -178,7 +180,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let bytes = self.group.bytes() + hint_parts * HINT_PART_BYTES_MAX;
         self.is_overlap_allowed()
             && !self.group.is_roll_wanted
-            && self.blocked_until_us.is_none()
+            && self.blocked_until.is_none()
             && !self.has_deferred_requests()
             && !self.is_group_full()
             && !self.is_group_full_of_proposals()
@@ -186,27 +188,28 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             && !self.queue.has_takes_waiting_for_expected()
     }
 
-    /// Returns the earliest time at which the open group may follow the entries in flight, by the boot clock.
-    pub(super) fn next_turn_us(&self) -> u64 {
+    /// Returns the earliest time from `now` on at which the open group may follow the entries in flight. Returns `None`
+    /// if one of them must end first.
+    pub(super) fn next_turn(&self, now: BootTime) -> Option<BootTime> {
         let Some(last) = self.pipeline.in_flight.back().filter(|_| self.may_overlap()) else {
-            return 0;
+            return Some(now);
         };
-        if self.pipeline.in_flight.len() < ENTRIES_IN_FLIGHT_MAX {
-            last.begun_us + self.pipeline.pacer.spacing_us(self.group_scale.lone_us())
-        } else {
-            u64::MAX
+        if self.pipeline.in_flight.len() >= ENTRIES_IN_FLIGHT_MAX {
+            return None;
         }
+        let spacing_us = self.pipeline.pacer.spacing_us(self.group_scale.lone_us());
+        Some(now.max(last.begun.plus_us(spacing_us)))
     }
 
-    /// Returns the time from which the shard blocks for the oldest entry in flight, by the boot clock.
-    pub(super) fn patience_end_us(&self) -> u64 {
-        self.pipeline.in_flight.front().map_or(u64::MAX, |entry| entry.begun_us + WRITE_PATIENCE_US)
+    /// Returns the time from which the shard blocks for the oldest entry in flight, if there is one.
+    pub(super) fn patience_end(&self) -> Option<BootTime> {
+        self.pipeline.in_flight.front().map(|entry| entry.begun.plus_us(WRITE_PATIENCE_US))
     }
 
     /// Turns the open group, which [may overlap](Self::may_overlap), into an entry in flight if its turn has come.
     pub(super) fn begin_commit(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
-        let begun_us = self.timestamper.clock().boottime_us();
-        if begun_us < self.next_turn_us() {
+        let begun = self.timestamper.boot_time();
+        if self.next_turn(begun).is_none_or(|turn| begun < turn) {
             return Ok(());
         }
         tables::check(&self.queue)?;
@@ -216,7 +219,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let stats = group.stats();
         self.log.begin_append(group.buffer, &mut out.writes)?;
         let is_lone = self.pipeline.is_empty();
-        let entry = EntryInFlight { pending: group.pending, forecast, stats, begun_us, is_lone };
+        let entry = EntryInFlight { pending: group.pending, forecast, stats, begun, is_lone };
         self.pipeline.in_flight.push_back(entry);
         // A lease must share the entry of the publish that it rests on. Between the two, dispatch would offer its
         // message again.
@@ -226,8 +229,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     fn is_overlap_allowed(&self) -> bool {
-        let now_us = self.timestamper.clock().boottime_us();
-        self.pipeline.pacer.allows_overlap(self.group_scale.lone_us(), now_us)
+        let now = self.timestamper.boot_time();
+        self.pipeline.pacer.allows_overlap(self.group_scale.lone_us(), now)
     }
 
     /// Returns whether a refusal or a request waits until every earlier record is applied.

@@ -10,6 +10,8 @@
 
 use millpond_wal::ENTRIES_IN_FLIGHT_MAX;
 
+use crate::host::clock::BootTime;
+
 /// Commits overlap only if a lone one takes this many microseconds.
 const SLOW_SYNC_US: u64 = 700;
 /// The shortest time between two overlapping commits, in microseconds. Cloud disks often allow 3,000 operations a second.
@@ -35,7 +37,7 @@ pub enum Overlap {
     Always { spacing_us: u64 },
 }
 
-/// Its methods take `lone_us`, the time of a commit that has the disk to itself, and `now_us`, a reading of the boot clock.
+/// Its methods take `lone_us`, the time of a commit that has the disk to itself.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct Pacer {
     pub mode: Overlap,
@@ -43,10 +45,10 @@ pub(in crate::shard) struct Pacer {
     lone_writes_left: u32,
     score: u32,
     /// The latest end of a write.
-    written_us: u64,
+    written_at: BootTime,
     /// The length and the end of the last pause.
     pause_us: u64,
-    paused_until_us: u64,
+    paused_until: BootTime,
 }
 
 impl Pacer {
@@ -56,17 +58,17 @@ impl Pacer {
     }
 
     /// Notes a write that began with no other in flight.
-    pub fn note_lone_write(&mut self, ended_us: u64) {
-        self.written_us = self.written_us.max(ended_us);
+    pub fn note_lone_write(&mut self, ended: BootTime) {
+        self.written_at = self.written_at.max(ended);
         self.lone_writes_left = self.lone_writes_left.saturating_sub(1);
     }
 
     /// Notes a write that began behind others.
-    pub fn note_overlapping_write(&mut self, took_us: u64, lone_us: u64, ended_us: u64) {
-        let gap_us = ended_us.saturating_sub(self.written_us);
-        self.written_us += gap_us;
+    pub fn note_overlapping_write(&mut self, took_us: u64, lone_us: u64, ended: BootTime) {
+        let gap_us = ended.us_since(self.written_at);
+        self.written_at = self.written_at.max(ended);
         self.lone_writes_left = LONE_WRITES_MAX;
-        if ended_us < self.paused_until_us {
+        if ended < self.paused_until {
             return;
         }
         self.score = if took_us > lone_us * 3 / 2 && gap_us > lone_us * 3 / 4 {
@@ -76,22 +78,20 @@ impl Pacer {
         };
         if self.score >= SCORE_MAX {
             self.score = 0;
-            self.pause_us = if ended_us - self.paused_until_us < PAUSE_US_MAX {
+            self.pause_us = if ended.us_since(self.paused_until) < PAUSE_US_MAX {
                 (2 * self.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX)
             } else {
                 PAUSE_US_MIN
             };
-            self.paused_until_us = ended_us + self.pause_us;
+            self.paused_until = ended.plus_us(self.pause_us);
         }
     }
 
-    pub fn allows_overlap(&self, lone_us: u64, now_us: u64) -> bool {
+    pub fn allows_overlap(&self, lone_us: u64, now: BootTime) -> bool {
         match self.mode {
             Overlap::Never => false,
             Overlap::WhenSlow => {
-                lone_us >= SLOW_SYNC_US
-                    && self.lone_writes_left > 0
-                    && now_us >= self.paused_until_us
+                lone_us >= SLOW_SYNC_US && self.lone_writes_left > 0 && now >= self.paused_until
             }
             Overlap::Always { .. } => true,
         }
@@ -123,28 +123,28 @@ mod tests {
     #[test]
     fn commits_overlap_only_on_a_slow_disk_with_several_clients() {
         let mut pacer = busy();
-        assert!(pacer.allows_overlap(LONE_US, 0));
-        assert!(!pacer.allows_overlap(100, 0));
+        assert!(pacer.allows_overlap(LONE_US, BootTime(0)));
+        assert!(!pacer.allows_overlap(100, BootTime(0)));
         for _ in 0..LONE_WRITES_MAX {
-            pacer.note_lone_write(0);
+            pacer.note_lone_write(BootTime(0));
         }
-        assert!(!pacer.allows_overlap(LONE_US, 0));
+        assert!(!pacer.allows_overlap(LONE_US, BootTime(0)));
     }
 
     #[test]
     fn a_disk_that_runs_one_sync_at_a_time_is_tried_ever_more_rarely() {
         let mut pacer = busy();
-        let mut now_us = 0;
+        let mut now = BootTime(0);
         let mut pauses_s = Vec::new();
         for _ in 0..8 {
             for _ in 0..SCORE_MAX / QUEUED_SCORE {
-                assert!(pacer.allows_overlap(LONE_US, now_us));
-                now_us += LONE_US;
-                pacer.note_overlapping_write(2 * LONE_US, LONE_US, now_us);
+                assert!(pacer.allows_overlap(LONE_US, now));
+                now = now.plus_us(LONE_US);
+                pacer.note_overlapping_write(2 * LONE_US, LONE_US, now);
             }
-            assert!(!pacer.allows_overlap(LONE_US, now_us));
-            pauses_s.push((pacer.paused_until_us - now_us) / 1_000_000);
-            now_us = pacer.paused_until_us;
+            assert!(!pacer.allows_overlap(LONE_US, now));
+            pauses_s.push(now.us_until(pacer.paused_until) / 1_000_000);
+            now = pacer.paused_until;
         }
         assert_eq!(pauses_s, [1, 2, 4, 8, 16, 32, 64, 64]);
     }
@@ -154,8 +154,8 @@ mod tests {
         let mut pacer = busy();
         for nth in 0..1_000_u64 {
             let took_us = if nth.is_multiple_of(5) { 10 * LONE_US } else { LONE_US + 300 };
-            pacer.note_overlapping_write(took_us, LONE_US, nth * LONE_US);
-            assert!(pacer.allows_overlap(LONE_US, nth * LONE_US));
+            pacer.note_overlapping_write(took_us, LONE_US, BootTime(nth * LONE_US));
+            assert!(pacer.allows_overlap(LONE_US, BootTime(nth * LONE_US)));
         }
     }
 
@@ -163,9 +163,9 @@ mod tests {
     fn writes_that_are_all_slow_but_end_together_do_not_end_the_overlap() {
         let mut pacer = busy();
         for nth in 0..1_000_u64 {
-            let ended_us = nth / 4 * 3 * LONE_US;
-            pacer.note_overlapping_write(2 * LONE_US, LONE_US, ended_us);
-            assert!(pacer.allows_overlap(LONE_US, ended_us));
+            let ended = BootTime(nth / 4 * 3 * LONE_US);
+            pacer.note_overlapping_write(2 * LONE_US, LONE_US, ended);
+            assert!(pacer.allows_overlap(LONE_US, ended));
         }
     }
 }

@@ -31,7 +31,9 @@ pub(in crate::shard) struct GroupWork {
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns whether the work of the open group's inputs has reached its limit.
     pub(crate) fn is_group_full_of_inputs(&self) -> bool {
-        self.group.work.total - self.group.work.proposed >= self.group_work_max()
+        let GroupWork { total, proposed } = self.group.work;
+        assert!(proposed <= total, "the proposed work is part of the total");
+        total - proposed >= self.group_work_max()
     }
 
     pub(in crate::shard) fn is_group_full_of_proposals(&self) -> bool {

@@ -173,9 +173,12 @@ impl<S: Storage> Unread<S> {
         let exclusive = self.sending.write();
         let messages: Vec<_> = self.messages.try_iter().collect();
         let controls: Vec<_> = self.controls.try_iter().collect();
-        drop((self.messages, self.controls, exclusive));
+        drop(self.messages);
+        drop(self.controls);
+        drop(exclusive);
         // Dropping a message may send another, so it needs the lock to be free.
-        drop((messages, controls));
+        drop(messages);
+        drop(controls);
     }
 }
 
@@ -424,7 +427,8 @@ impl<S: Storage> ShardThread<S> {
         drop(handle);
         let join = move || {
             // A thread that panicked has already reported it.
-            let _ = (self.shard.join(), self.maintenance.join());
+            let _ = self.shard.join();
+            let _ = self.maintenance.join();
         };
         let _ = tokio::task::spawn_blocking(join).await;
         result

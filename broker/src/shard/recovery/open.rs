@@ -362,8 +362,7 @@ impl Replayer {
         self.records += 1;
         self.bytes += record.body.len() as u64;
         self.effects.clear();
-        let at = (place, self.last);
-        self.clock_steps.note(previous, at, &decoded);
+        self.clock_steps.note(previous, place, self.last, &decoded);
         let outcome =
             applying::apply(&mut self.queue, place, self.last, &decoded, &mut self.effects);
         Ok(outcome)

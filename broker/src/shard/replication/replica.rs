@@ -60,13 +60,19 @@ pub(in crate::shard) struct Replica {
     pub is_majority_disk_low: bool,
     /// `None` if `cluster.compare_state` is off.
     pub passes: Option<Passes>,
-    /// Corruption that has been found, with its description. It makes this member stop.
-    corruption: Option<(Corruption, String)>,
+    corruption: Option<FoundCorruption>,
     /// Corruption that every other voter has too, so that no copy can repair it.
     accepted: Option<Corruption>,
     level_max: u32,
     /// The feature level that this leader is to log.
     wanted_level: u32,
+}
+
+/// Corruption that makes this member stop.
+struct FoundCorruption {
+    corruption: Corruption,
+    /// Its description, for the operator.
+    cause: String,
 }
 
 /// One unbroken period as the leader.
@@ -114,8 +120,9 @@ impl Replica {
     /// Keeps a request until it can be logged or sent to the leader. A request beyond the limit is
     /// dropped, because the next scan repeats it.
     pub fn request_reclaim(&mut self, request: ReclaimRequest) {
-        let kept: usize = self.reclaim_requests.iter().map(|(_, runs)| runs.len().max(1)).sum();
-        if kept + request.1.len().max(1) <= RECLAIM_RUNS_MAX {
+        let size = |(_, runs): &ReclaimRequest| runs.len().max(1);
+        let kept: usize = self.reclaim_requests.iter().map(size).sum();
+        if kept + size(&request) <= RECLAIM_RUNS_MAX {
             self.reclaim_requests.push(request);
         }
     }
@@ -224,12 +231,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     fn check_level(&mut self) -> Result<(), MemberError> {
-        match (self.queue.level(), self.replica_mut().level_max) {
-            (level, level_max) if level > level_max => {
-                Err(MemberError::OldVersion { level, level_max })
-            }
-            _ => Ok(()),
+        let level = self.queue.level();
+        let level_max = self.replica_mut().level_max;
+        if level > level_max {
+            return Err(MemberError::OldVersion { level, level_max });
         }
+        Ok(())
     }
 
     /// Logs the requests that [`Self::reclaim_for_followers`] and [`Self::raise_level`] have
@@ -277,13 +284,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let Some(replica) = self.replica.as_mut().filter(may_repair) else {
             return false;
         };
-        replica.corruption.get_or_insert((corruption, cause.to_owned()));
+        replica.corruption.get_or_insert(FoundCorruption { corruption, cause: cause.to_owned() });
         true
     }
 
     /// Fails if this member must stop because its data is corrupt. It saves that fact for its next startup.
     pub fn check_intact(&mut self) -> Result<(), Fatal> {
-        let Some((corruption, cause)) = self.replica_mut().corruption.take() else {
+        let Some(FoundCorruption { corruption, cause }) = self.replica_mut().corruption.take()
+        else {
             return Ok(());
         };
         self.update_member_state(|state| state.corruption = Some(corruption))?;
@@ -430,10 +438,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.epoch().is_some_and(|epoch| epoch.term != term) {
             self.step_down();
         }
-        match (entry.payload.kind(), self.is_leading()) {
-            (EntryKind::Normal, true) => self.apply_own_group(entry, out)?,
-            (EntryKind::Normal, false) => self.apply_records(entry)?,
-            (EntryKind::Blank | EntryKind::Membership, _) => {}
+        match entry.payload.kind() {
+            EntryKind::Normal if self.is_leading() => self.apply_own_group(entry, out)?,
+            EntryKind::Normal => self.apply_records(entry)?,
+            EntryKind::Blank | EntryKind::Membership => {}
         }
         self.check_level()?;
         self.log.set_applied(index);

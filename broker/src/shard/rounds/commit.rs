@@ -201,7 +201,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         record: &Record<'_>,
     ) -> Applied {
         let previous = self.queue.last_timestamp();
-        self.clock_steps.note(previous, (place, stamp), record);
+        self.clock_steps.note(previous, place, stamp, record);
         let before = self.queue.work();
         let outcome = applying::apply(&mut self.queue, place, stamp, record, &mut self.effects);
         self.maintenance.note_replay(self.queue.work() - before);

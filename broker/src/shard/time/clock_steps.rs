@@ -83,9 +83,8 @@ impl ClockStep {
 }
 
 impl ClockSteps {
-    /// Takes note of a record that is about to be applied. `previous` is the timestamp of the one before it.
-    pub fn note(&mut self, previous: Timestamp, at: (RecordId, Timestamp), record: &Record<'_>) {
-        let (id, to) = at;
+    /// Takes note of a record that is about to be applied. `to` is its timestamp, and `previous` that of the one before it.
+    pub fn note(&mut self, previous: Timestamp, id: RecordId, to: Timestamp, record: &Record<'_>) {
         if !matches!(record, Record::Start { .. }) || !is_step(previous, to) {
             return;
         }

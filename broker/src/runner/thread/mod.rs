@@ -351,22 +351,8 @@ impl<S: Storage> ShardThread<S> {
             controls: control_receiver.clone(),
             sending: sending.clone(),
         };
-        let mut event_loop = EventLoop {
-            shard,
-            messages,
-            controls: control_receiver,
-            router: Router::new(cache, metrics, work_items),
-            received: VecDeque::with_capacity(RECEIVE_BATCH_MAX),
-            out: Outbox::default(),
-            stop: None,
-            replica: ReplicaWork::default(),
-            tokens: TokenMirror::default(),
-            pushes: PushMirror::default(),
-            waiters: Waiters::default(),
-            time: RoundTime::default(),
-            writers: Writers::default(),
-            recorder: None,
-        };
+        let router = Router::new(cache, metrics, work_items);
+        let mut event_loop = EventLoop::new(shard, messages, control_receiver, router);
         event_loop.copy_tokens();
         event_loop.pushes.update(event_loop.shard.queue());
         let pushes = event_loop.pushes.subscribe();
@@ -468,6 +454,30 @@ pub(super) struct EventLoop<S: Storage, C: Clock> {
 pub(super) type StopReply = oneshot::Sender<Result<[u8; ANCHOR_BYTES], Fatal>>;
 
 impl<S: Storage, C: Clock> EventLoop<S, C> {
+    fn new(
+        shard: Shard<S, C>,
+        messages: Receiver<Envelope>,
+        controls: Receiver<ControlMessage<S>>,
+        router: Router<S>,
+    ) -> Self {
+        Self {
+            shard,
+            messages,
+            controls,
+            router,
+            received: VecDeque::with_capacity(RECEIVE_BATCH_MAX),
+            out: Outbox::default(),
+            stop: None,
+            replica: ReplicaWork::default(),
+            tokens: TokenMirror::default(),
+            pushes: PushMirror::default(),
+            waiters: Waiters::default(),
+            time: RoundTime::default(),
+            writers: Writers::default(),
+            recorder: None,
+        }
+    }
+
     /// Runs rounds until a stop is requested or every handle is dropped.
     fn run(&mut self) -> Result<Option<StopReply>, Fatal> {
         if self.shard.member_state().is_some() {

@@ -106,23 +106,8 @@ fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Envelope>) {
     let (inbox, messages) = bounded(ROUND_MESSAGES_MAX + 1);
     let (_controls, controls) = bounded(1);
     let (work_items, _work_receiver) = bounded(1);
-    let event_loop = EventLoop {
-        shard,
-        messages,
-        controls,
-        router: Router::new(cache, Arc::new(BrokerMetrics::new()), work_items),
-        received: VecDeque::new(),
-        out: Outbox::default(),
-        stop: None,
-        replica: ReplicaWork::default(),
-        tokens: TokenMirror::default(),
-        pushes: PushMirror::default(),
-        waiters: Waiters::default(),
-        time: RoundTime::default(),
-        writers: Writers::default(),
-        recorder: None,
-    };
-    (event_loop, inbox)
+    let router = Router::new(cache, Arc::new(BrokerMetrics::new()), work_items);
+    (EventLoop::new(shard, messages, controls, router), inbox)
 }
 
 /// Returns a publish of `count` messages, each delayed by `delay_ms`, to the topic with this number.

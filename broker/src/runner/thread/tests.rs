@@ -1,18 +1,23 @@
 //! Tests of the shard's event loop.
 
+use crossbeam_channel::Sender;
 use millpond_protocol::SessionId;
 use millpond_wal::sim::SimStorage;
 use millpond_wal::{LogIndex, Payload};
 
+use super::event_loop::ROUND_MESSAGES_MAX;
 use super::*;
 use crate::bodies::Bodies;
 use crate::host::clock::ManualClock;
-use crate::runner::replica::LogWrite;
+use crate::runner::replica::{LogWrite, ReplicaRequest};
+use crate::runner::waiters::Waiters;
 use crate::shard::ShardOptions;
+use crate::shard::admin::Submission;
 use crate::shard::admin::command::{CreateTopic, Typed};
-use crate::shard::io::Done;
+use crate::shard::io::{Done, Input, Outbox, Output, StreamId};
 use crate::shard::member::{Addresses, ClusterId, EntryId, MemberError, MemberId, MemberState};
 use crate::shard::replica::Entry;
+use crate::shard::requests::exchange::{Exchange, Respond};
 use crate::status::finding::Finding;
 
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -159,7 +159,7 @@ def stored(broker):
 
 
 def expire_markers(directory, server, prefix):
-    """Deletes the markers of prunes that a failover has cut short, for which a backup may otherwise wait 10 minutes."""
+    """Deletes the markers of prunes that a kill has cut short, for which a backup may otherwise wait 10 minutes."""
 
     def markers():
         if server:
@@ -204,7 +204,8 @@ def test_every_backup_of_a_random_history_restores(site, seed, request, tmp_path
             end()
             leader.start()
         site.transfer(successor)
-        expire_markers(tmp_path, server, f"history-{seed}")
+        if end == leader.kill:
+            expire_markers(tmp_path, server, f"history-{seed}")
         site.send(rng.randint(4, 24))
         if rng.random() < 0.8:
             site.back_up()

@@ -7,6 +7,9 @@ import os
 import ssl
 import subprocess
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -63,6 +66,11 @@ def add_unneeded_piece(store):
     name = f"p/data/{0:032x}/{0:012x}-{1:012x}-{0:032x}"
     store.objects[name] = b"x"
     return name
+
+
+def prune_continuously(broker):
+    settings = f'backup.to = "{URL}"\nbackup.lag_ms = "100ms"\nbackup.keep_ms = "1s"\n'
+    broker.config.write_text(broker.config.read_text() + settings)
 
 
 def test_errors_that_ask_for_another_attempt_get_one(store, running):
@@ -177,8 +185,7 @@ def test_a_prune_that_fails_or_is_killed_holds_up_no_backup(store, running):
 
 
 def test_a_continuous_backup_goes_on_while_its_prune_hangs(store, broker):
-    settings = f'backup.to = "{URL}"\nbackup.lag_ms = "100ms"\nbackup.keep_ms = "1s"\n'
-    broker.config.write_text(broker.config.read_text() + settings)
+    prune_continuously(broker)
     hanging, released = threading.Event(), threading.Event()
 
     def hold_back_deletion(request):
@@ -199,6 +206,64 @@ def test_a_continuous_backup_goes_on_while_its_prune_hangs(store, broker):
         wait_until(lambda: backups_after_a_change() > before + 1, 100)
     finally:
         released.set()
+
+
+@contextmanager
+def deletion_in_flight(store, broker):
+    """Holds back the next deletion of pieces by this broker's prune, and yields the name of its marker."""
+    piece = add_unneeded_piece(store)
+    hanging = threading.Event()
+    released = threading.Event()
+
+    def hold_back_deletion(request):
+        if request.method == "POST" and piece.encode() in request.body:
+            hanging.set()
+            released.wait()
+
+    def hangs_after_a_change():
+        broker.cli("send", "orders", "a")
+        return hanging.is_set()
+
+    store.intercept = hold_back_deletion
+    try:
+        broker.cli("topic", "create", "orders")
+        wait_until(hangs_after_a_change, 120)
+        [marker] = [key for key in store.objects.copy() if key.startswith("p/pruning/")]
+        yield marker
+    finally:
+        released.set()
+
+
+def test_a_shutdown_removes_the_marker_of_its_prune_after_the_last_deletion(store, broker):
+    prune_continuously(broker)
+    broker.start()
+    with ThreadPoolExecutor() as pool:
+        with deletion_in_flight(store, broker) as marker:
+            stopped = pool.submit(broker.stop)
+            time.sleep(2)
+            assert marker in store.objects
+        assert stopped.result() == 0
+    assert marker not in store.objects
+    assert "could not be pruned" not in broker.log.read_text()
+
+
+def test_a_shutdown_leaves_the_marker_of_a_prune_whose_deletion_hangs(store, broker):
+    prune_continuously(broker)
+    broker.start()
+    with deletion_in_flight(store, broker) as marker:
+        broker.stop()
+        assert marker in store.objects
+
+
+def test_a_leader_that_hands_over_removes_the_marker_of_its_prune(store, cluster):
+    for member in cluster.members:
+        prune_continuously(member)
+    cluster.start()
+    leader = cluster.leader()
+    with deletion_in_flight(store, leader) as marker:
+        leader.cli("cluster", "transfer", cluster.followers()[0].listen)
+        assert marker in store.objects
+    wait_until(lambda: marker not in store.objects, 30)
 
 
 def test_a_store_that_hangs_delays_a_shutdown_only_by_the_time_of_the_last_backup(store, broker):
@@ -238,8 +303,7 @@ def test_a_restore_explains_an_archived_object(running, store, tmp_path):
 
 
 def test_a_store_that_garbles_uploads_costs_no_verified_backup_and_is_reported(store, broker):
-    settings = f'backup.to = "{URL}"\nbackup.lag_ms = "100ms"\nbackup.keep_ms = "1s"\n'
-    broker.config.write_text(broker.config.read_text() + settings)
+    prune_continuously(broker)
 
     def garble(request):
         if request.method == "PUT" and "/data/" in request.key:

@@ -50,6 +50,8 @@ pub enum BackupError {
         "pruning was stopped because the store was too slow for other writers to be kept out; run it again"
     )]
     PruneStalled,
+    #[error("pruning was stopped because the broker no longer serves")]
+    PruneStopped,
     #[error(
         "nothing was pruned, because {0}; restore that backup to get the data back, or pass --accept-loss to go on \
          without it"

@@ -8,6 +8,9 @@
 //! A writer waits only if it needs a key in a marker. A new backup hardly ever does, so a prune that is slow, fails or is
 //! killed does not hold up backups.
 //!
+//! A prune that is dropped leaves its marker, as a killed one does, because the store may still carry out its last deletion.
+//! [`Repository::stop_pruning`] waits for that deletion, and for the removal of the marker.
+//!
 //! The newest verified backup stays, however old it is. It is then *spared*, and an empty object says that the gap after it
 //! is no loss.
 //!
@@ -118,6 +121,13 @@ impl Repository {
         Ok(pruned)
     }
 
+    /// Makes every prune fail before it deletes further pieces, and waits until their markers are removed. The caller must
+    /// keep polling the prunes meanwhile.
+    pub(super) async fn stop_pruning(&self) {
+        self.sweeps.close();
+        self.sweeps.wait().await;
+    }
+
     /// Returns whether the backups directly after this one were pruned before it.
     pub(super) async fn is_spared(&self, number: u64) -> bool {
         self.head(&spared_name(number)).await.is_ok()
@@ -203,6 +213,7 @@ impl Repository {
         if let Some(number) = spared.filter(|&number| rest.first() != Some(&(number + 1))) {
             self.write_empty(&spared_name(number)).await?;
         }
+        let _sweeping = self.sweeps.token();
         let mut marker = Marker {
             repository: self,
             name: format!("{PRUNING}/{:016x}", random_id()),
@@ -342,8 +353,11 @@ impl Marker<'_> {
         if elapsed(previous) > MARKER_AGE_MAX { Err(BackupError::PruneStalled) } else { Ok(()) }
     }
 
-    /// Rewrites the marker if that is due.
+    /// Rewrites the marker if that is due. Fails if the prune is to stop.
     async fn renew(&mut self) -> Result<(), BackupError> {
+        if self.repository.sweeps.is_closed() {
+            return Err(BackupError::PruneStopped);
+        }
         if elapsed(self.written) > MARKER_RENEWAL { self.write().await } else { Ok(()) }
     }
 

@@ -10,6 +10,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
+use tokio_util::task::TaskTracker;
 
 use super::piece::{Piece, Tile, tile};
 use super::record::{self, Backup};
@@ -29,13 +30,21 @@ pub struct Repository {
     prefix: Path,
     place: Location,
     pub(super) location: String,
+    /// Counts the prunes that may have a marker. It is closed to make them stop.
+    pub(super) sweeps: TaskTracker,
 }
 
 impl Repository {
     /// Opens a location. It sends no request.
     pub fn open(location: &Location) -> Result<Self, BackupError> {
         let (store, prefix) = location.open()?;
-        Ok(Self { store, prefix, place: location.clone(), location: location.to_string() })
+        Ok(Self {
+            store,
+            prefix,
+            place: location.clone(),
+            location: location.to_string(),
+            sweeps: TaskTracker::new(),
+        })
     }
 
     /// Opens a location, and first creates it if it is a missing directory.

@@ -12,6 +12,7 @@ mod pruning;
 mod verifying;
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,6 +37,8 @@ const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
 const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two verifications, in units of `backup.lag_ms`. Four backups then share the requests of one.
 const LAGS_PER_VERIFICATION: u32 = 2;
+/// How long a prune may take to stop and remove its marker. At shutdown, this counts towards [`last::TIME_MAX`].
+const PRUNE_STOP_TIME_MAX: Duration = Duration::from_secs(5);
 /// The nice value of the backup's threads.
 const NICENESS: i32 = 10;
 
@@ -68,13 +71,7 @@ impl ContinuousBackup {
         let (give_back, stopped) = oneshot::channel();
         let run = move || {
             crate::host::platform::lower_thread_priority(NICENESS);
-            let writing = async {
-                tokio::select! {
-                    _ = stopping => {}
-                    () = Box::pin(writer.run()) => {}
-                }
-            };
-            if let Err(error) = block_on(writing) {
+            if let Err(error) = block_on(Box::pin(writer.run(stopping))) {
                 tracing::error!(%error, "the continuous backup cannot start");
             }
             let _ = give_back.send(writer);
@@ -145,9 +142,15 @@ struct Written {
     began: Instant,
 }
 
+/// The reason why this broker stops writing backups.
+enum End {
+    LeadershipLost,
+    Shutdown,
+}
+
 impl Writer {
-    /// Runs until the shard has stopped.
-    async fn run(&mut self) {
+    /// Runs until `stopping` resolves or the shard has stopped.
+    async fn run(&mut self, mut stopping: oneshot::Receiver<()>) {
         let context = self.context.clone();
         loop {
             let wait = self.check_interval();
@@ -155,6 +158,7 @@ impl Writer {
                 follower::check(&context.health, &self.location, wait, &mut self.stored);
             tokio::select! {
                 biased;
+                _ = &mut stopping => return,
                 () = context.cluster.serving() => context.health.set_backup_unshared(None),
                 () = Box::pin(following) => {}
             }
@@ -162,9 +166,15 @@ impl Writer {
                 continue;
             };
             self.served_until = LogIndex(u64::MAX);
-            tokio::select! {
-                () = self.serve() => return,
-                _ = context.cluster.ended(serving) => context.health.stop_leading_backups(),
+            let end = async {
+                tokio::select! {
+                    _ = &mut stopping => End::Shutdown,
+                    _ = context.cluster.ended(serving) => End::LeadershipLost,
+                }
+            };
+            match self.serve(end).await {
+                End::Shutdown => return,
+                End::LeadershipLost => context.health.stop_leading_backups(),
             }
             let Ok((index, _)) = context.shard.inspect(|shard| shard.log_position()).await else {
                 return;
@@ -181,23 +191,41 @@ impl Writer {
         }
     }
 
-    /// Writes, verifies and prunes backups until the shard has stopped.
-    async fn serve(&mut self) {
+    /// Writes, verifies and prunes backups until `end` resolves or the shard has stopped.
+    async fn serve(&mut self, end: impl Future<Output = End>) -> End {
         let context = self.context.clone();
-        let repository = loop {
-            match Repository::create(&self.location) {
-                Ok(repository) => break repository,
-                Err(error) => self.back_off(&error).await,
-            }
+        let mut end = pin!(end);
+        let repository = tokio::select! {
+            repository = self.create_repository() => repository,
+            end = &mut end => return end,
         };
         let interval = self.check_interval();
         let checked = Notify::new();
         let verifying = Verifying::new(&context, &repository);
         let pause = self.lag.saturating_mul(LAGS_PER_VERIFICATION);
+        let writing = async {
+            let end = tokio::select! {
+                () = Box::pin(self.write_when_due(&repository, &checked, &verifying)) => End::Shutdown,
+                () = Box::pin(verifying.run(pause)) => End::Shutdown,
+                end = end => end,
+            };
+            // A marker that is left behind can hold up the next writer for 10 minutes.
+            let _ = tokio::time::timeout(PRUNE_STOP_TIME_MAX, repository.stop_pruning()).await;
+            end
+        };
+        let pruning = Box::pin(pruning::run(&context, &repository, interval, &checked, &verifying));
         tokio::select! {
-            () = Box::pin(self.write_when_due(&repository, &checked, &verifying)) => {}
-            () = Box::pin(verifying.run(pause)) => {}
-            () = Box::pin(pruning::run(&context, &repository, interval, &checked, &verifying)) => {}
+            end = writing => end,
+            () = pruning => End::Shutdown,
+        }
+    }
+
+    async fn create_repository(&mut self) -> Repository {
+        loop {
+            match Repository::create(&self.location) {
+                Ok(repository) => return repository,
+                Err(error) => self.back_off(&error).await,
+            }
         }
     }
 

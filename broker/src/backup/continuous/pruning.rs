@@ -81,6 +81,7 @@ async fn prune(
         }
         // The hold was placed meanwhile, and has its own finding.
         Err(BackupError::Held(_)) => Duration::ZERO,
+        Err(BackupError::PruneStopped) => interval,
         Err(error) => {
             metrics.failed(BackupStep::Prune, &error);
             tracing::warn!(%error, "old backups could not be pruned; new ones are still written");

@@ -1,6 +1,5 @@
 //! The manual clock of an embedded broker, with which a test runs hours of delays and retries in milliseconds.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
 
 use millpond_protocol::Timestamp;
@@ -58,19 +57,7 @@ impl EmbeddedBroker {
     pub async fn start_with_manual_clock_and(
         change: impl FnOnce(&mut Config),
     ) -> Result<Self, StartError> {
-        Self::launch(change, None, Some(SystemTime::now().into())).await
-    }
-
-    /// Like [`start_with_manual_clock_and`](Self::start_with_manual_clock_and), but also serves the HTTP and SQS APIs at
-    /// `api`. With port 0, [`Broker::api_url`](crate::Broker::api_url) returns the port that was chosen.
-    ///
-    /// # Errors
-    /// The same as [`start`](Self::start).
-    pub async fn start_with_manual_clock_and_api(
-        api: SocketAddr,
-        change: impl FnOnce(&mut Config),
-    ) -> Result<Self, StartError> {
-        Self::launch(change, Some(api), Some(SystemTime::now().into())).await
+        Self::launch(change, Some(SystemTime::now().into())).await
     }
 
     /// Moves the clock forward without waiting for consumers. A message that one holds meanwhile may time out.

@@ -61,7 +61,7 @@ impl EmbeddedBroker {
     /// # Errors
     /// The same as [`Broker::start`].
     pub async fn start_with(change: impl FnOnce(&mut Config)) -> Result<Self, StartError> {
-        Self::launch(change, None, None).await
+        Self::launch(change, None).await
     }
 
     /// Like [`start_with`](Self::start_with), but lets `change` edit every setting, including those that [`Config`]
@@ -95,12 +95,11 @@ impl EmbeddedBroker {
 
     async fn launch(
         change: impl FnOnce(&mut Config),
-        api: Option<SocketAddr>,
         manual_time: Option<Timestamp>,
     ) -> Result<Self, StartError> {
         Self::start_with_builder(move |mut builder| {
             change(builder.config_mut());
-            builder.api_mut().listen = api;
+            builder.api_mut().listen = None;
             builder.manual_time = manual_time;
             Ok(builder)
         })

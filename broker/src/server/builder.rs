@@ -11,8 +11,8 @@ use super::Broker;
 use super::start::Files;
 use crate::backup;
 use crate::config::{
-    AlertsConfig, ApiConfig, BackupConfig, ClusterConfig, Config, ConfigError, ErasureConfig,
-    ProblemsConfig, PushConfig, TracesConfig,
+    AlertsConfig, ApiConfig, ClusterConfig, Config, ConfigError, ErasureConfig, PushConfig,
+    TracesConfig,
 };
 use crate::data_dir::first_token;
 use crate::start_error::StartError;
@@ -105,11 +105,6 @@ impl BrokerBuilder {
         &mut self.config.api
     }
 
-    /// Returns the settings of backups for changing.
-    pub fn backup_mut(&mut self) -> &mut BackupConfig {
-        &mut self.config.backup
-    }
-
     /// Returns the settings of erasure for changing.
     pub fn erasure_mut(&mut self) -> &mut ErasureConfig {
         &mut self.config.erasure
@@ -118,11 +113,6 @@ impl BrokerBuilder {
     /// Returns the settings of a cluster member for changing.
     pub fn cluster_mut(&mut self) -> &mut ClusterConfig {
         &mut self.config.cluster
-    }
-
-    /// Returns the settings that decide what is listed as a problem for changing.
-    pub fn problems_mut(&mut self) -> &mut ProblemsConfig {
-        &mut self.config.problems
     }
 
     /// Returns the settings of push delivery for changing. They list the origins that the broker may contact.

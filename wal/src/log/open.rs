@@ -65,16 +65,7 @@ impl<S: Storage> Log<S> {
     }
 
     /// Opens the log like [`open`](Self::open), and passes the snapshot to `restore`. If the storage supports
-    /// concurrency, `restore` runs while the segments are being read.
-    pub fn open_and_restore<T: Send>(
-        storage: S,
-        options: Options,
-        restore: impl FnOnce(ReplayBase) -> T + Send,
-    ) -> Result<(Opened<S>, T), OpenError> {
-        Log::open_lazily(storage, options, |_| false, |base, _| restore(base))
-    }
-
-    /// Like [`open_and_restore`](Self::open_and_restore), but the chunks that `is_deferred` accepts are only verified
+    /// concurrency, `restore` runs while the segments are being read. The chunks that `is_deferred` accepts are only verified
     /// and not kept in memory. `restore` gets a source from which to read them, if there is a snapshot.
     pub fn open_lazily<T: Send>(
         storage: S,

@@ -74,11 +74,6 @@ impl Queue {
         page
     }
 
-    /// Returns the schedules that have a cron expression, in name order. This reads the row of every schedule.
-    pub fn cron_schedules(&self) -> impl Iterator<Item = CronSchedule<'_>> {
-        self.schedule_names_after(None).filter_map(|name| self.cron_schedule(name))
-    }
-
     /// Returns the names of the schedules that follow `after`, in order.
     pub fn schedule_names_after<'a>(
         &'a self,

@@ -45,6 +45,7 @@ mod status;
 pub mod internal {
     pub use crate::backup::{LostMessages, PurgedMessage, PurgedTopic, Restored, verify_backups};
     pub use crate::cluster::FoundingPlan;
+    pub use crate::config::named_files::named_files;
     pub use crate::data_dir::LOG_FOLDER;
     pub use crate::data_dir::cutting::{Cut, CutAt};
     pub use crate::health::backup::versioned_bucket;

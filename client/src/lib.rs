@@ -159,10 +159,13 @@ pub mod admin;
 /// The items that only Millpond's own programs use. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::admin::call::call;
+    pub use crate::admin::health::{Probe, probe_addresses};
     pub use crate::client::env::{ca_from_env, url_from_env};
     pub use crate::client::http::{connect_over_http, https_config, watch_over_http};
     pub use crate::client::on_runtime;
     pub use crate::connection::http::{Listener, PostError};
+    pub use crate::message::received::{own_backoff_initial, own_max_attempts, own_ttl};
     pub use crate::producer::{reopened_by_caller, withdraw};
     pub use crate::transport::broker_url::BrokerUrl;
 }
@@ -180,8 +183,6 @@ pub use millpond_protocol::{
     WireError,
 };
 
-#[doc(hidden)]
-pub use crate::admin::health::Probe;
 #[doc(hidden)]
 pub use crate::admin::*;
 pub use crate::client::{Client, ClientBuilder};

@@ -9,9 +9,9 @@ use anyhow::{Context, Result, ensure};
 use millpond_broker::internal::backup::{Location, Moment, Repository, Source, Trust, Uploader};
 use millpond_broker::internal::{LostMessages, restore};
 use millpond_broker::{Broker, Config};
-use millpond_client::{Client, Error, ErrorCode};
+use millpond_client::{Client, Error, ErrorCode, internal};
 use millpond_protocol::WireError;
-use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
+use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, EndBackup, ReadBackup};
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 
@@ -172,15 +172,15 @@ struct Remote(Client);
 
 impl Source for Remote {
     async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {
-        self.0.begin_backup(&call).await.map_err(|error| to_wire(&error))
+        internal::call(&self.0, &call).await.map_err(|error| to_wire(&error))
     }
 
     async fn read(&self, call: ReadBackup) -> Result<BackupBytes, WireError> {
-        self.0.read_backup(&call).await.map_err(|error| to_wire(&error))
+        internal::call(&self.0, &call).await.map_err(|error| to_wire(&error))
     }
 
     async fn end(&self, capture: u64) {
-        let _ = self.0.end_backup(capture).await;
+        let _ = internal::call(&self.0, &EndBackup { capture }).await;
     }
 }
 

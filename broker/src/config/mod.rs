@@ -15,6 +15,7 @@ mod headers_file;
 mod keys;
 pub(crate) mod location;
 mod memory;
+pub(crate) mod named_files;
 mod problems;
 mod process;
 mod push;
@@ -385,19 +386,6 @@ impl Config {
         log.spare_segments = log.spare_segments.min(spares as usize);
         self.disk.reserve_bytes = self.disk.reserve_bytes.min(2 * part);
         self.cluster.catch_up_bytes = self.cluster.catch_up_bytes.min(disk_bytes / 8);
-    }
-
-    /// Returns the certificates, keys and secrets that the settings name.
-    #[doc(hidden)]
-    pub fn files(&self) -> impl Iterator<Item = &Path> {
-        let Self { tls, alerts, cluster, traces, push, .. } = self;
-        let of_origins = push.origins.values().flat_map(|it| [&it.ca, &it.headers_file]);
-        [&tls.cert, &tls.key, &cluster.secret_file, &cluster.first_token_file]
-            .into_iter()
-            .chain([&alerts.ca, &alerts.webhook_url_file, &alerts.heartbeat_url_file])
-            .chain([&traces.ca, &traces.cert, &traces.key, &traces.headers_file])
-            .chain(of_origins)
-            .filter_map(Option::as_deref)
     }
 
     /// Returns whether only this machine can reach the broker.

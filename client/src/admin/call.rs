@@ -122,3 +122,11 @@ impl Client {
         }
     }
 }
+
+/// Makes a call for which [`Client`] has no method.
+///
+/// # Errors
+/// As [`Client::request`].
+pub async fn call<M: Method>(client: &Client, arguments: &M) -> Result<M::Reply, Error> {
+    client.call(arguments).await
+}

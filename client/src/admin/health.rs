@@ -13,7 +13,6 @@ use crate::error::Error;
 use crate::transport::address::Address;
 
 /// The outcome of one connection attempt to one address.
-#[doc(hidden)]
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Probe {
@@ -62,18 +61,15 @@ impl Client {
     }
 }
 
-impl ClientBuilder {
-    /// Dials each address in `url` once and concurrently, without following redirects.
-    ///
-    /// # Errors
-    /// Fails if the URL is invalid, or the certificates or the token cannot be read.
-    #[doc(hidden)]
-    pub async fn probe(&self, url: &str) -> Result<Vec<Probe>, Error> {
-        let addresses = Address::parse_list(url)?;
-        let dialer = Dialer::new(self.dial_settings()).await?;
-        let probes = addresses.into_iter().map(|address| probe(&dialer, address));
-        Ok(futures_util::future::join_all(probes).await)
-    }
+/// Dials each address in `url` once and concurrently, without following redirects.
+///
+/// # Errors
+/// Fails if the URL is invalid, or the certificates or the token cannot be read.
+pub async fn probe_addresses(builder: &ClientBuilder, url: &str) -> Result<Vec<Probe>, Error> {
+    let addresses = Address::parse_list(url)?;
+    let dialer = Dialer::new(builder.dial_settings()).await?;
+    let probes = addresses.into_iter().map(|address| probe(&dialer, address));
+    Ok(futures_util::future::join_all(probes).await)
 }
 
 async fn probe(dialer: &Dialer, address: Address) -> Probe {

@@ -10,9 +10,8 @@
 
 // This file has the typed control requests. The submodules add the calls of protocol version 2.
 
-mod backup;
 mod browse;
-mod call;
+pub(crate) mod call;
 mod cluster;
 pub(crate) mod edits;
 mod ensure;

@@ -1,8 +1,8 @@
 //! Sets and reads rules, the settings that `TopicConfig` and `SubscriptionConfig` have no field for.
 
 use millpond_protocol::call::{
-    BreakerStatus, Configure, CreateTogether, DeclaredSetting, Describe, Description, Impact,
-    LaneCounts, Ledger, PreviewConfigure,
+    BreakerStatus, Configure, DeclaredSetting, Describe, Description, Impact, LaneCounts, Ledger,
+    PreviewConfigure,
 };
 use millpond_protocol::control::{Request, Response, SubscriptionView, TopicView};
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
@@ -127,17 +127,6 @@ impl Client {
             start,
         };
         Ok(self.configure_subscription(request, rules).await?.0)
-    }
-
-    /// Creates subscriptions with nothing in between, for `millpond apply`.
-    ///
-    /// # Errors
-    /// As [`create_subscription_with`](Self::create_subscription_with). Some of them may exist all the same.
-    #[doc(hidden)]
-    pub async fn create_together(&self, subscriptions: Vec<Configure>) -> Result<(), Error> {
-        let mut call = CreateTogether::default();
-        call.subscriptions = subscriptions;
-        self.call(&call).await.map(drop)
     }
 
     /// Changes the rules of a subscription that `changes` sets, and leaves the others as they are.

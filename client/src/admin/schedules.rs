@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use millpond_protocol::call::{
-    AdoptSchedule, CreateSchedule, DeleteSchedule, ListSchedules, Method, RunSchedule,
-    ScheduleDetails, ScheduleName, ScheduleSettings, ShowSchedule, UpdateSchedule, Value,
+    CreateSchedule, DeleteSchedule, ListSchedules, Method, RunSchedule, ScheduleDetails,
+    ScheduleName, ScheduleSettings, ShowSchedule, UpdateSchedule, Value,
 };
 use millpond_protocol::limits::{SCHEDULE_CALL_BYTES_MAX, SCHEDULE_MESSAGE_BYTES_MAX};
 use millpond_protocol::{ErrorCode, WireError};
@@ -94,12 +94,6 @@ impl Client {
     pub async fn delete_schedule(&self, name: &str) -> Result<(), Error> {
         let schedule = named(name);
         self.call(&DeleteSchedule { schedule }).await.map(drop)
-    }
-
-    /// Tells the broker that a topic file names a schedule, and returns whether that ends its pause as a leftover.
-    #[doc(hidden)]
-    pub async fn adopt_schedule(&self, call: &AdoptSchedule) -> Result<bool, Error> {
-        Ok(self.call(call).await?.resumed)
     }
 
     /// Returns a schedule with its message and its next five occurrences.

@@ -20,7 +20,7 @@ use crate::client::{Client, ClientInner};
 use crate::error::Error;
 use crate::log;
 use crate::message::json::DecodeError;
-use crate::message::received::Received;
+use crate::message::received::{Received, own_max_attempts};
 
 /// A delivery passed to a handler. The worker settles it according to the handler's return value.
 ///
@@ -196,7 +196,7 @@ impl Job {
     /// # Errors
     /// The same as [`Client::subscription`].
     pub async fn is_last_attempt(&self) -> Result<bool, Error> {
-        let max_attempts = match self.received.own_max_attempts() {
+        let max_attempts = match own_max_attempts(&self.received) {
             Some(own) => own,
             None => self.source.max_attempts().await?,
         };

@@ -156,32 +156,29 @@ impl Received {
         self.header(JOB_LAST_ATTEMPT_HEADER).is_some()
     }
 
-    /// Returns the limit that overrides the subscription's `max_attempts`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn own_max_attempts(&self) -> Option<u32> {
-        self.applied(self.own.max_attempts.into())
-    }
-
-    /// Returns the time to live that the message was published with.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn own_ttl(&self) -> Option<Duration> {
-        self.applied(self.own.ttl_ms).map(|ms| Duration::from_millis(ms.into()))
-    }
-
-    /// Returns the wait that overrides the subscription's first backoff.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn own_backoff_initial(&self) -> Option<Duration> {
-        self.applied(self.own.backoff_initial_ms).map(|ms| Duration::from_millis(ms.into()))
-    }
-
     /// Returns one of its own settings, if that applies. A dead letter still carries those of the original message, but the
     /// broker does not apply them in the dead-letter topic.
     fn applied(&self, setting: u32) -> Option<u32> {
         (setting > 0 && self.header(REASON_HEADER).is_none()).then_some(setting)
     }
+}
+
+/// Returns a message's limit that overrides the subscription's `max_attempts`.
+#[must_use]
+pub fn own_max_attempts(message: &Received) -> Option<u32> {
+    message.applied(message.own.max_attempts.into())
+}
+
+/// Returns the time to live that a message was published with.
+#[must_use]
+pub fn own_ttl(message: &Received) -> Option<Duration> {
+    message.applied(message.own.ttl_ms).map(|ms| Duration::from_millis(ms.into()))
+}
+
+/// Returns a message's wait that overrides the subscription's first backoff.
+#[must_use]
+pub fn own_backoff_initial(message: &Received) -> Option<Duration> {
+    message.applied(message.own.backoff_initial_ms).map(|ms| Duration::from_millis(ms.into()))
 }
 
 #[cfg(test)]

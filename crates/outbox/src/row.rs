@@ -5,7 +5,7 @@ use std::fmt::Display;
 use millpond_parse::duration;
 use millpond_protocol::Message;
 use millpond_protocol::limits::{PAYLOAD_BYTES_MAX, PRIORITY_MAX};
-use millpond_protocol::message::OutboxRow;
+use millpond_protocol::message::send_id::{self, OutboxRow};
 use millpond_protocol::name::check_topic;
 use serde_json::{Map, Value};
 
@@ -91,7 +91,7 @@ impl Columns<'_> {
     fn identified(&self, message: Message, id: i64, table: u32) -> Message {
         let identified = self.created_at.map(|seconds| {
             let row = format!("{id}:{seconds:.6}");
-            message.clone().with_outbox_row(OutboxRow { table, row: &row })
+            send_id::with_outbox_row(message.clone(), OutboxRow { table, row: &row })
         });
         // A row whose own headers leave no room is still sent.
         identified.filter(|it| it.check().is_ok()).unwrap_or(message)

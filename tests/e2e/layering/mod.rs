@@ -2,6 +2,7 @@
 //! paths in their sources. Comments and test code are ignored. `calls.rs` adds the method calls in the queue.
 
 mod calls;
+mod hidden;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

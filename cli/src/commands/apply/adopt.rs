@@ -3,7 +3,7 @@
 //! This changes no setting, so it is no step of the plan.
 
 use futures_util::future::try_join_all;
-use millpond_client::{Client, Error, ErrorCode};
+use millpond_client::{Client, Error, ErrorCode, internal};
 use millpond_protocol::call::AdoptSchedule;
 
 use super::report::Run;
@@ -47,13 +47,13 @@ async fn adopt(
 ) -> Result<Option<String>, Error> {
     use ErrorCode::{InvalidPolicy, Unauthorized, Version};
     let name = &call.name;
-    match client.adopt_schedule(call).await {
-        Ok(is_resumed) => Ok(is_resumed.then(|| {
+    match internal::call(client, call).await {
+        Ok(adopted) => Ok(adopted.resumed.then(|| {
             format!(
                 "schedule {name} was paused when it left the code; applying the file resumes it"
             )
         })),
-        // An older broker or a token without `admin` can still apply a file that changes nothing.
+        // A broker of 0.7.0 or a token without `admin` can still apply a file that changes nothing.
         Err(error) if matches!(error.code(), Some(InvalidPolicy | Unauthorized | Version)) => {
             let row = format!("schedules.{name}");
             let topic = live.get(&call.topic);

@@ -2,7 +2,7 @@
 //! the others are to get.
 
 use millpond_api::settings::SubscriptionSettings;
-use millpond_client::{Client, Error, ErrorCode, Request};
+use millpond_client::{Client, Error, ErrorCode, Request, internal};
 use millpond_protocol::call::{Configure, CreateTogether, Value};
 use millpond_protocol::limits::CALL_BYTES_MAX;
 
@@ -30,11 +30,13 @@ pub fn leading(steps: &[&Step]) -> Vec<Configure> {
 
 /// Makes the creations. Each must then be [completed](complete), which also finds the one that caused a refusal.
 pub async fn create(client: &Client, all: Vec<Configure>) -> Result<(), Error> {
-    match client.create_together(all).await {
+    let mut call = CreateTogether::default();
+    call.subscriptions = all;
+    match internal::call(client, &call).await {
         // Another client has created one of them, perhaps with other settings.
         Err(error) if error.code() == Some(ErrorCode::AlreadyExists) => Err(error),
         Err(error) if error.code().is_some() => Ok(()),
-        result => result,
+        result => result.map(drop),
     }
 }
 

@@ -16,8 +16,8 @@ use millpond_broker::internal::backup::{
     Trust, Uploader, Verifier,
 };
 use millpond_broker::internal::{add_token_at_restore, restore, verify_backups, versioned_bucket};
-use millpond_client::{Client, Error};
-use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
+use millpond_client::{Client, Error, internal};
+use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, EndBackup, ReadBackup};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use parking_lot::Mutex;
 use rustix::fs::{Access, access};
@@ -462,7 +462,7 @@ impl Remote<'_> {
 
 impl Source for Remote<'_> {
     async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {
-        let plan = self.client.begin_backup(&call).await;
+        let plan = internal::call(self.client, &call).await;
         let mut plan = plan.map_err(|error| self.failed(error))?;
         if self.keys == Keys::Without {
             plan.keys.clear();
@@ -471,12 +471,13 @@ impl Source for Remote<'_> {
     }
 
     async fn read(&self, call: ReadBackup) -> Result<BackupBytes, WireError> {
-        let read = self.client.read_backup(&call).await;
+        let read = internal::call(self.client, &call).await;
         read.map_err(|error| self.failed(error))
     }
 
     async fn end(&self, capture: u64) {
-        let _ = tokio::time::timeout(END_TIMEOUT, self.client.end_backup(capture)).await;
+        let call = EndBackup { capture };
+        let _ = tokio::time::timeout(END_TIMEOUT, internal::call(self.client, &call)).await;
     }
 }
 

@@ -11,7 +11,8 @@ mod render;
 use std::time::Duration;
 
 use clap::Args;
-use millpond_client::{Finding, HealthReport, Probe, ProblemList, Severity};
+use millpond_client::internal::Probe;
+use millpond_client::{Finding, HealthReport, ProblemList, Severity};
 
 use crate::commands::stopping::until_stopped;
 use crate::connect;

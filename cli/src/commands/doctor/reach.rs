@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use millpond_client::{ClientBuilder, Error, ErrorCode, Finding, HealthReport, Probe, Severity};
+use millpond_client::internal::{Probe, probe_addresses};
+use millpond_client::{ClientBuilder, Error, ErrorCode, Finding, HealthReport, Severity};
 use millpond_protocol::call::STALLED_PREFIX;
 
 use super::loss;
@@ -32,14 +33,14 @@ pub async fn probe_all(global: &GlobalArgs, report: &HealthReport) -> Result<Vec
         return Ok(Vec::new());
     }
     let builder = connect::builder(global)?;
-    let mut probes = Box::pin(builder.probe(&global.server)).await?;
+    let mut probes = Box::pin(probe_addresses(&builder, &global.server)).await?;
     let reported = report.brokers.iter().filter_map(|one| one.address.clone());
     let named = probes.iter().flat_map(|one| one.members.addresses.clone());
     let mut advertised: BTreeSet<_> = reported.chain(named).collect();
     advertised.retain(|address| probes.iter().all(|one| one.address != *address));
     if !advertised.is_empty() {
         let list = Vec::from_iter(advertised).join(",");
-        probes.extend(Box::pin(builder.probe(&list)).await?);
+        probes.extend(Box::pin(probe_addresses(&builder, &list)).await?);
     }
     join_all(probes.iter_mut().map(|probe| repeat_if_slow(&builder, probe))).await;
     probes.sort_by(|a, b| a.address.cmp(&b.address));
@@ -52,7 +53,7 @@ async fn repeat_if_slow(builder: &ClientBuilder, probe: &mut Probe) {
         if probe.round_trip <= Some(ROUND_TRIP_MAX) {
             return;
         }
-        let again = Box::pin(builder.probe(&probe.address)).await;
+        let again = Box::pin(probe_addresses(builder, &probe.address)).await;
         let times = again.iter().flatten().filter_map(|one| one.round_trip);
         probe.round_trip = times.chain(probe.round_trip).min();
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use millpond_client::internal::{own_backoff_initial, own_max_attempts, own_ttl};
 use millpond_client::{
     Client, Error, Explanation, ListTasks, Message, Received, SubscriptionMode, SubscriptionView,
     TaskPage, Timestamp,
@@ -37,7 +38,7 @@ impl Origin {
         sources: &[Outgoing],
     ) -> Result<Vec<Result<Message, Failure>>, Error> {
         // The age is measured by the clock that has stamped the message.
-        let expires = sources.iter().any(|source| source.message.own_ttl().is_some());
+        let expires = sources.iter().any(|source| own_ttl(&source.message).is_some());
         let now = if expires { self.tasks().await?.now } else { Timestamp::default() };
         let copies = stream::iter(sources).map(|source| self.copy(source, now));
         Ok(copies.buffered(LOOKUPS_MAX).collect().await)
@@ -53,7 +54,7 @@ impl Origin {
             let text = "the message is corrupt; remove it with `millpond message cancel`";
             return Err(Failure::Refused(text.to_owned()));
         }
-        let mut ttl = message.own_ttl();
+        let mut ttl = own_ttl(message);
         let has_state = ttl.is_some() || message.header(TASK_HEADER).is_some();
         if has_state && self.view.config.mode == SubscriptionMode::Queue {
             let state = self.explain(message).await?;
@@ -72,11 +73,11 @@ impl Origin {
             let age = Duration::from_millis(now.ms_since(message.published_at()));
             copy = copy.ttl(ttl.saturating_sub(age));
         }
-        if let Some(limit) = message.own_max_attempts() {
+        if let Some(limit) = own_max_attempts(message) {
             let left = limit.saturating_sub(*attempt) + 1;
             copy = copy.max_attempts(u16::try_from(left).unwrap_or(u16::MAX));
         }
-        if let Some(wait) = message.own_backoff_initial() {
+        if let Some(wait) = own_backoff_initial(message) {
             copy = copy.backoff_initial(wait);
         }
         Ok(copy.without_idempotency_key().without_coalesce_key())

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use millpond_broker::Config;
-use millpond_broker::internal::LOG_FOLDER;
+use millpond_broker::internal::{LOG_FOLDER, named_files};
 use nix::unistd::{Gid, Uid, User, geteuid, setgid, setuid};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -51,7 +51,7 @@ pub fn find_unreadable(config: &Config, file: Option<&Path>) -> Result<Option<St
         return Ok(None);
     };
     let mut paths: Vec<PathBuf> =
-        file.into_iter().chain(config.files()).map(Path::to_owned).collect();
+        file.into_iter().chain(named_files(config)).map(Path::to_owned).collect();
     let account = if chosen.is_some() {
         // `process.user` gets the data directory at the start, and has no further groups.
         paths.retain(|path| !path.starts_with(&config.data));

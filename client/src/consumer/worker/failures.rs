@@ -10,7 +10,7 @@ use tracing::Level;
 use crate::consumer::delivery::Nack;
 use crate::consumer::job::JobSource;
 use crate::consumer::outcome::{OUTAGE_CODE, Outcome};
-use crate::message::received::Received;
+use crate::message::received::{Received, own_max_attempts};
 
 /// How long the subscription's limit of attempts is remembered, and how long the broker may take to report it or an ID.
 const LIMIT_MEMORY: Duration = Duration::from_secs(30);
@@ -55,7 +55,7 @@ impl FailureLog {
             // An outage error of a task's job usually costs no attempt.
             return message.is_last_attempt_of_job() && nack.code != OUTAGE_CODE;
         }
-        let limit = match message.own_max_attempts() {
+        let limit = match own_max_attempts(message) {
             None => self.max_attempts(source).await,
             own => own,
         };

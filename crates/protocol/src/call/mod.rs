@@ -105,7 +105,6 @@ pub use self::tasks::task_status::{
     TaskOutage, TaskPage, TaskProblem, TaskProblemKind, TaskStatus, WorkerPage, WorkerStatus,
 };
 // The names of these calls in `Call` and in the protocol's specification.
-#[doc(hidden)]
 pub use self::{
     CancelBulkAction as CancelJob, ListBulkActions as ListJobs, ShowBulkAction as ShowJob,
 };

@@ -3,7 +3,7 @@
 //! Replay depends on this file, so a change to a result needs a new [`Level`](crate::level::Level).
 
 use millpond_protocol::MessageView;
-use millpond_protocol::message::SEND_ID_HEADER;
+use millpond_protocol::message::{SEND_ID_HEADER, send_id};
 use serde::{Deserialize, Serialize};
 
 use super::Topic;
@@ -42,7 +42,7 @@ impl Topic {
         let digests = parts.chain([message.key(), message.payload()]);
         let digests = digests.flat_map(|part| self.claims.digest(part).to_le_bytes());
         let digest = self.claims.digest(&Vec::from_iter(digests)) as u64;
-        Version { digest, returned_from: message.returned_from() }
+        Version { digest, returned_from: send_id::first_offset(message) }
     }
 
     pub fn stored_version(&self, offset: u64) -> Option<Version> {

@@ -1,5 +1,7 @@
 //! Sends of one coalesce key that differ in their content, of which the newest must run.
 
+use millpond_protocol::message::send_id::with_first_offset;
+
 use super::siblings::{NONE, failure, offsets};
 use super::*;
 
@@ -78,17 +80,17 @@ fn sends_for_the_same_time_run_once_and_cannot_postpone_that_for_ever() {
 #[test]
 fn a_job_that_returns_after_a_purge_yields_to_newer_ones() {
     let (mut rig, topic, sub) = with_subscription();
-    let returned = [price(1).returned_from(7), price(2).returned_from(8)];
+    let returned = [with_first_offset(price(1), 7), with_first_offset(price(2), 8)];
     assert_eq!(placed(&rig.append_keyed(topic, &returned)), [(0, true), (1, true)]);
-    assert_eq!(rig.send_coalescing(topic, price(0).returned_from(6)), (1, false));
+    assert_eq!(rig.send_coalescing(topic, with_first_offset(price(0), 6)), (1, false));
     assert_eq!(rig.send_coalescing(topic, price(3)), (2, true));
-    assert_eq!(rig.send_coalescing(topic, price(2).returned_from(9)), (2, false));
+    assert_eq!(rig.send_coalescing(topic, with_first_offset(price(2), 9)), (2, false));
 
     // It is stored if the newer job has started, but then takes the place of neither its run nor its retry.
     let running = rig.take_granted(sub, 1);
     assert_eq!(offsets(&running), [2]);
     rig.act(sub, running[0], failure(Some(10_000))).unwrap();
-    assert_eq!(rig.send_coalescing(topic, price(2).returned_from(9)), (3, true));
+    assert_eq!(rig.send_coalescing(topic, with_first_offset(price(2), 9)), (3, true));
     assert_eq!(rig.work_off(sub), [3]);
     rig.wait(10_000);
     assert_eq!(rig.work_off(sub), [2]);
@@ -99,7 +101,7 @@ fn a_job_that_returns_after_a_purge_does_not_run_after_a_newer_one() {
     let (mut rig, topic, sub) = with_subscription();
     assert_eq!(rig.send_coalescing(topic, price(300)), (0, true));
     let running = rig.take_granted(sub, 1);
-    assert_eq!(rig.send_coalescing(topic, price(100).returned_from(7)), (1, true));
+    assert_eq!(rig.send_coalescing(topic, with_first_offset(price(100), 7)), (1, true));
     rig.act(sub, running[0], Action::Ack).unwrap();
     assert_eq!(rig.work_off(sub), NONE);
     assert_eq!(rig.queue.replacement_in(topic, None, Offset(1)), Some(Offset(0)));

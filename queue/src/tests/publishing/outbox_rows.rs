@@ -1,7 +1,7 @@
 //! The rows of an outbox, which are recognized after their idempotency window.
 
 use millpond_protocol::hot::AckKind::{self, Appended, Repeat};
-use millpond_protocol::message::OutboxRow;
+use millpond_protocol::message::send_id::{OutboxRow, with_outbox_row};
 
 use super::claims::acks;
 use super::*;
@@ -9,7 +9,7 @@ use super::*;
 const YEAR_MS: u64 = 366 * 86_400_000;
 
 fn row(table: u32, row: &str, key: &str) -> Message {
-    Message::new("x").with_idempotency_key(key).with_outbox_row(OutboxRow { table, row })
+    with_outbox_row(Message::new("x").with_idempotency_key(key), OutboxRow { table, row })
 }
 
 /// Publishes as a relay that has just started.

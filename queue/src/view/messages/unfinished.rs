@@ -1,5 +1,6 @@
 //! Describes the messages that a purge of their topic would remove unfinished, so that they can be sent again.
 
+use millpond_protocol::message::send_id;
 use millpond_protocol::{MessageView, Offset, Timestamp, TopicId};
 
 use crate::queue::Queue;
@@ -61,7 +62,7 @@ impl Queue {
                 .map(|claim| claim.expires_at),
             sent_as: body.coalescing().map(|_| {
                 let sent_as = topic.coalesced.lineage(offset).map_or(offset, |it| it.sent_as);
-                body.returned_from().unwrap_or(sent_as)
+                send_id::first_offset(body).unwrap_or(sent_as)
             }),
             is_finished_elsewhere: others.iter().any(|sub| sub.wants(body)),
         }

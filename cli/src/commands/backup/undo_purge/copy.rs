@@ -6,7 +6,7 @@ use millpond_broker::internal::{PurgedMessage, PurgedTopic};
 use millpond_client::{Client, Error, Message, Timestamp};
 use millpond_protocol::coalesce::DEBOUNCE_MAX_HEADER;
 use millpond_protocol::limits::{LONG_DELAY_MS_MAX, TTL_MS_MAX};
-use millpond_protocol::message::is_broker_header;
+use millpond_protocol::message::{is_broker_header, send_id};
 
 /// The broker's time. It errs on the early side, so that no job becomes due too soon.
 struct BrokerClock {
@@ -62,8 +62,8 @@ impl Copier {
         let is_kept = |name: &str| !is_broker_header(name) && name != DEBOUNCE_MAX_HEADER;
         message.headers.retain(|(name, _)| is_kept(name));
         let message = match state.sent_as {
-            Some(offset) => message.returned_from(offset),
-            None => message.without_send_id(),
+            Some(offset) => send_id::with_first_offset(message, offset),
+            None => send_id::without(message),
         };
         // The copy must not be a repeat of its own original, nor of another copy. An idempotency key's claim outlasts the
         // purge, and goes on refusing other sends.

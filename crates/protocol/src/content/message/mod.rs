@@ -26,7 +26,7 @@
 
 pub(crate) mod headers;
 pub(crate) mod options;
-mod send_id;
+pub mod send_id;
 
 use std::sync::LazyLock;
 
@@ -38,8 +38,6 @@ pub use self::headers::{
     IDEMPOTENCY_KEY_HEADER, IdempotencyKey, PRIORITY_HEADER, SEND_ID_HEADER, UNIQUE_KEY_HEADER,
     is_broker_header, numbered_key,
 };
-#[doc(hidden)]
-pub use self::send_id::OutboxRow;
 use crate::basics::ids::Sequence;
 use crate::basics::limits::{
     HEADERS_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LONG_DELAY_MS_MAX, MESSAGE_BYTES_MAX,

@@ -7,6 +7,7 @@
 //! Invariant: `offsets` has exactly the digests in `slots`.
 
 use millpond_protocol::MessageView;
+use millpond_protocol::message::send_id;
 
 use super::Claims;
 use crate::table::codec::{Decoder, Encoder, join, split};
@@ -74,7 +75,7 @@ impl Claims {
 
     /// The digest leaves out the table, so that a row is also recognized after its database has moved.
     fn ring_and_digest(&self, message: &MessageView<'_>) -> Option<(u64, u128)> {
-        let origin = message.outbox_row()?;
+        let origin = send_id::outbox_row(message)?;
         let key = message.idempotency_key()?.bytes;
         let digest = self.digest(&[origin.row.as_bytes(), b"\0", key].concat());
         Some((u64::from(origin.table % RINGS_MAX), digest))

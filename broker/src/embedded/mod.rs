@@ -99,7 +99,6 @@ impl EmbeddedBroker {
     ) -> Result<Self, StartError> {
         Self::start_with_builder(move |mut builder| {
             change(builder.config_mut());
-            builder.api_mut().listen = None;
             builder.manual_time = manual_time;
             Ok(builder)
         })

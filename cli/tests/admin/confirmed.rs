@@ -149,15 +149,17 @@ fn over_http_a_condition_without_a_value_is_refused() {
 }
 
 #[test]
-fn the_python_library_of_0_6_0_may_leave_a_condition_out_with_null() {
-    let (_broker, api) = with_queue();
+fn a_null_condition_is_refused_whoever_sends_it() {
+    let (broker, api) = with_queue();
+    broker.good("send tasks a");
+    broker.good("message dead-letter tasks run --offset 0");
     let body = json!({"offsets": null, "reason": null, "limit": null, "rate": null});
-    for (version, status) in [("0.6.0", 200), ("0.7.0", 400), ("0.60.0", 400)] {
-        let request = http::request("POST", api, &format!("{RUN}/dead/redrive"));
-        let request = request.header("user-agent", format!("millpond-python/{version}"));
-        let response = http::send_blocking(request.body(body.to_string())).unwrap();
-        assert_eq!(response.status, status, "{version}: {response}");
-    }
+    let request = http::request("POST", api, &format!("{RUN}/dead/redrive"));
+    let request = request.header("user-agent", "millpond-python/0.6.0");
+    let response = http::send_blocking(request.body(body.to_string())).unwrap();
+    assert_eq!(response.status, 400, "{response}");
+    assert!(response.to_string().contains("is null; give it a value"), "{response}");
+    assert_eq!(broker.json("subscription show tasks run")["dead"], 1);
 }
 
 #[test]

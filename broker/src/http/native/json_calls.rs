@@ -21,7 +21,6 @@ pub(crate) fn handle(call: JsonCall) -> BoxFuture<'static, Result<JsonBody, Wire
         url: Fields::new(Default::default(), Source::Url),
         trace: None,
         idempotency_key: None,
-        omits_with_null: false,
         body: call.body.bytes,
         permits: permits.clone(),
     };

@@ -136,15 +136,7 @@ fn prepare(
     let mut request = ApiRequest::new(route, received, decoded().flatten(), &parts.uri)?;
     request.trace = trace_context(&parts.headers).map(Box::new);
     request.idempotency_key = idempotency_key(route, &parts.headers)?;
-    request.omits_with_null = omits_with_null(&parts.headers);
     Ok(request)
-}
-
-/// Returns whether the sender is the Python library of 0.6.0 or earlier.
-fn omits_with_null(headers: &HeaderMap) -> bool {
-    let agent = headers.get("user-agent").map(|agent| agent.as_bytes());
-    let version = agent.and_then(|agent| agent.strip_prefix(b"millpond-python/0."));
-    matches!(version, Some([b'0'..=b'6', b'.', ..]))
 }
 
 fn trace_context(headers: &HeaderMap) -> Option<TraceContext> {

@@ -40,8 +40,6 @@ pub(crate) struct ApiRequest {
     pub trace: Option<Box<TraceContext>>,
     /// The value of the `Idempotency-Key` header.
     pub idempotency_key: Option<Bytes>,
-    /// Whether the sender is a library that writes null for each condition that its caller has left out.
-    pub omits_with_null: bool,
     pub body: Bytes,
     pub permits: RequestPermits,
 }
@@ -93,7 +91,6 @@ impl ApiRequest {
             url: Fields::new(values, Source::Url),
             trace: None,
             idempotency_key: None,
-            omits_with_null: false,
             body: received.body,
             permits: received.permits,
         };
@@ -134,9 +131,7 @@ impl ApiRequest {
     pub(crate) fn read_selecting<T: typed::Request>(&mut self) -> Result<T, Refusal> {
         let fields = self.narrowing_object()?;
         typed::refuse_empty_conditions(&fields)?;
-        if !self.omits_with_null {
-            typed::refuse_null_conditions(&fields)?;
-        }
+        typed::refuse_null_conditions(&fields)?;
         Ok(T::read_all(fields)?)
     }
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use millpond_protocol::control::{KEEP_CODE, LeaseName, Outcome};
+use millpond_protocol::control::{LeaseName, Outcome};
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::{SessionId, SubscriptionId, Timestamp};
 
@@ -12,7 +12,6 @@ use crate::queue::Queue;
 use crate::record::{
     FailureKind, HistoryItem, Record, SettleEntry, SettleGroup, SettleGroupsRecord,
 };
-use crate::rules::messages::leases::is_keep_reason;
 use crate::state::session::{ProcessingClock, Session};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::redelivery::{Failure, Retry, history_with};
@@ -111,11 +110,8 @@ impl Attempts<'_> {
         (groups, delays_ms)
     }
 
-    /// Gives a settlement its start time, and the code that an older library leaves out.
+    /// Gives a settlement its start time.
     fn complete(&mut self, item: &mut SettleEntry) {
-        if let Outcome::Reject { code, reason, .. } = &mut item.outcome {
-            self.sub.add_keep_code(code, reason);
-        }
         let started_at = self.started_at(item.lease);
         item.begun_at = match item.outcome {
             Outcome::Release { .. } => {
@@ -160,16 +156,6 @@ impl Attempts<'_> {
             error: Arc::default(),
         };
         history_with(retry, &last)
-    }
-}
-
-impl Subscription {
-    /// Sets the code of a rejection to [`KEEP_CODE`] if its reason text says that it keeps a dead
-    /// letter. Older libraries send only that text.
-    pub(crate) fn add_keep_code(&self, code: &mut u32, reason: &str) {
-        if self.dead_topic.is_none() && is_keep_reason(reason) {
-            *code = KEEP_CODE;
-        }
     }
 }
 

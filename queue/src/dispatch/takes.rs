@@ -173,12 +173,7 @@ impl Queue {
         let sub = self.subscriptions.get(&subscription);
         let items = settlements.into_iter().map(|(lease, settlement)| {
             let is_misfit = matches!(settlement, Settlement::Misfit { .. });
-            let mut settlement = LoggedSettlement::from(settlement);
-            if let (LoggedSettlement::Reject { code, reason, .. }, Some(sub)) =
-                (&mut settlement, sub)
-            {
-                sub.add_keep_code(code, reason);
-            }
+            let settlement = LoggedSettlement::from(settlement);
             let failure = match settlement {
                 LoggedSettlement::Nack { code, .. } => Some((FailureKind::Nack, code)),
                 LoggedSettlement::Reject { code, .. } => Some((FailureKind::Reject, code)),

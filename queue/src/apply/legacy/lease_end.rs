@@ -5,7 +5,9 @@ use millpond_protocol::error_text::prefix;
 use crate::level::Level;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::record::FailureKind;
-use crate::rules::messages::leases::is_keep_reason;
+
+/// The reasons that keep a dead letter at `Level::Outages`.
+const KEEP_REASONS: [&str; 2] = ["the hook on_dead has run", "the hook onDead has run"];
 
 /// Returns the error text that a failure stores at `Level::First`, where the text is only
 /// truncated. Returns `None` at later levels.
@@ -24,5 +26,5 @@ pub(in crate::apply) fn legacy_never_suspects(level: Level, kind: FailureKind) -
 /// Returns whether a rejection with this reason text keeps a dead letter. Returns `None` from
 /// `Level::Failures` on, where the rejection's code decides that.
 pub(in crate::apply) fn legacy_keeps_by_reason(level: Level, reason: &str) -> Option<bool> {
-    (level < Level::Failures).then(|| level == Level::Outages && is_keep_reason(reason))
+    (level < Level::Failures).then(|| level == Level::Outages && KEEP_REASONS.contains(&reason))
 }

@@ -17,9 +17,6 @@ pub(crate) enum StartMode {
     Restart,
 }
 
-/// The reasons with which libraries before version 0.6.0 keep a dead letter. They send no code.
-const KEEP_REASONS: [&str; 2] = ["the hook on_dead has run", "the hook onDead has run"];
-
 impl Queue {
     /// Returns this one lease and its term, if it is a current timed lease.
     pub(crate) fn timed_lease(
@@ -60,8 +57,4 @@ pub(crate) fn set_started(
         }
     }
     found
-}
-
-pub(crate) fn is_keep_reason(reason: &str) -> bool {
-    KEEP_REASONS.contains(&reason)
 }

@@ -7,7 +7,7 @@ use super::*;
 pub(in crate::tests) fn hook_has_run(name: &str) -> Settlement {
     Settlement::Reject {
         kind: RejectKind::Rejected,
-        code: 0,
+        code: KEEP_CODE,
         reason: format!("the hook {name} has run"),
     }
 }

@@ -6,7 +6,6 @@ mod batch;
 mod change;
 mod slips;
 mod syntax;
-mod wrapper;
 
 pub use self::batch::FilterBatch;
 use crate::content::message::{Headers, MessageView};
@@ -97,7 +96,7 @@ impl Filter {
     /// Fails if one is malformed or ambiguous, if they contradict each other, or if there are more than 16 or they
     /// exceed 4 KiB.
     pub fn new(conditions: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, FilterError> {
-        let filter = Self::literally(conditions)?.unwrapped();
+        let filter = Self::literally(conditions)?;
         filter.check().map(|()| filter)
     }
 
@@ -112,7 +111,7 @@ impl Filter {
             }
             let condition =
                 Condition::parse(text).ok_or_else(|| FilterError::Syntax(text.to_owned()))?;
-            bytes += condition.without_quotes().text.len();
+            bytes += condition.counted_bytes();
             parsed.push(condition);
         }
         match bytes {
@@ -196,6 +195,15 @@ impl Condition {
     fn has_quotes(&self) -> bool {
         self.has_quoted_name || self.has_quoted_values
     }
+
+    /// Returns the size that counts towards the filter's limit. Quotes that it does not need are free.
+    fn counted_bytes(&self) -> usize {
+        match self.plain() {
+            Some(plain) => plain.text.len(),
+            None if self.has_quotes() => self.text.len() + QUOTING_BYTES,
+            None => self.text.len(),
+        }
+    }
 }
 
 /// Returns the key or the first header that a condition names.
@@ -240,16 +248,14 @@ impl Value for Filter {
 
     fn decode(bytes: &[u8], unknown: UnknownTags) -> Result<Self, DecodeError> {
         let texts = Vec::<String>::decode(bytes, unknown)?;
-        let filter = Self::literally(texts).map_err(|_| DecodeError::Malformed)?;
-        Ok(match unknown {
-            UnknownTags::Skip => filter.unwrapped(),
-            UnknownTags::Refuse => filter,
-        })
+        Self::literally(texts).map_err(|_| DecodeError::Malformed)
     }
 }
 
 /// The name that stands for the message's key.
 const KEY: &str = "@key";
+/// What a condition that needs quotes counts beyond its text. All members of a cluster must agree on a filter's size.
+const QUOTING_BYTES: usize = 11;
 /// The maximum length of one condition as it is written. Quoting at most triples a condition, and adds a few bytes.
 const QUOTED_BYTES_MAX: usize = 4 * FILTER_BYTES_MAX;
 
@@ -416,23 +422,16 @@ mod tests {
     }
 
     #[test]
-    fn a_wrapped_reply_decodes_to_the_same_filter() {
-        let long = format!(r#"a=="{}""#, "b".repeat(FILTER_BYTES_MAX - 30));
-        for conditions in [
-            [r#"team=="Sales, EMEA""#, "a=b"],
-            [r#"!@"a=b""#, r#"@" "^=="=""#],
-            [&long, r#"c==",""#],
-        ] {
-            let filter = Filter::new(conditions).unwrap();
-            let wrapped = Filter(filter.0.iter().map(Condition::without_quotes).collect());
-            let texts: Vec<_> = wrapped.conditions().collect();
-            assert!(!stored(&texts).has_quotes() && texts.concat().len() <= FILTER_BYTES_MAX);
-            let decoded = Filter::decode(&wrapped.encode(), UnknownTags::Skip);
-            assert_eq!(decoded.as_ref(), Ok(&filter));
-            assert_eq!(Filter::new(texts), Ok(filter));
-        }
-        let too_long = format!(r#"a==",{}""#, "b".repeat(FILTER_BYTES_MAX - 10));
-        assert_eq!(Filter::new([too_long]), Err(FilterError::TooLarge));
+    fn a_condition_that_needs_quotes_counts_eleven_more_bytes() {
+        let of_length = |bytes: usize| format!(r#"a==",{}""#, "b".repeat(bytes - 6));
+        assert!(Filter::new([of_length(FILTER_BYTES_MAX - 11)]).is_ok());
+        assert_eq!(Filter::new([of_length(FILTER_BYTES_MAX - 10)]), Err(FilterError::TooLarge));
+    }
+
+    #[test]
+    fn a_wrapped_condition_is_refused_because_it_would_match_every_message() {
+        let refused = Filter::new([r#"mp-quoted!=team=="a,b""#]);
+        assert!(matches!(refused, Err(FilterError::Ambiguous { .. })), "{refused:?}");
     }
 
     #[test]

@@ -67,7 +67,7 @@ fn slips(condition: &Condition) -> impl Iterator<Item = Slip> {
     all.chain(in_values.into_iter().flatten()).filter(|slip| slip.is_possible)
 }
 
-fn in_name(condition: &Condition) -> [Slip; 4] {
+fn in_name(condition: &Condition) -> [Slip; 5] {
     let name = &*condition.name;
     // Alone, `region:eu` is a comparison in many search languages.
     let has_values = !condition.test.values().is_empty();
@@ -103,6 +103,11 @@ fn in_name(condition: &Condition) -> [Slip; 4] {
                 || lower.starts_with("headers."),
             is_likely: false,
             cause: "the whole name is that of a header, and a filter cannot test the payload",
+        },
+        Slip {
+            is_possible: name == "mp-quoted",
+            is_likely: name == "mp-quoted",
+            cause: "a quoted condition has no prefix, so remove mp-quoted!=",
         },
     ]
 }

@@ -2,8 +2,7 @@
 //!
 //! Heartbeats pass neither the shard's thread nor the disk, so they say nothing about commits. Instead the leader times
 //! its commits, the followers time how they store the same entries, and all time their shards and their links. The
-//! figures travel in the health reports, and `choice` compares them. A member of release 0.2.0 reports none, so it is
-//! never taken to be faster.
+//! figures travel in the health reports, and `choice` compares them.
 //!
 //! A commit that never ends is never timed, so a *stall* counts as a commit that has taken as long as the stall has. It is
 //! counted only while the other voters could commit without the leader, because an election would otherwise not help.

@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::credentials::{BOTH_WAYS, server_name};
+use super::credentials::server_name;
 use super::transport::{Lane, Transport};
 use crate::shard::member::MemberId;
 
@@ -49,12 +49,12 @@ impl Caller {
     }
 }
 
-/// Returns the process that responds at a member's address, if it is connected and would call with the same ID.
+/// Returns the process that responds at a member's address, if it is connected.
 ///
 /// After a crash this is the old process, until the connection to it has closed.
 pub fn resident(transport: &Transport, member: MemberId) -> Option<ProcessId> {
     let certificate = certificate(&transport.existing(member, Lane::Control)?)?;
-    has_name(&certificate, BOTH_WAYS).then(|| ProcessId::of(&certificate))
+    Some(ProcessId::of(&certificate))
 }
 
 impl ProcessId {

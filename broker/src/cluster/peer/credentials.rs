@@ -34,8 +34,8 @@ use crate::shard::member::MemberId;
 
 /// A name in every member's certificate, for a new broker that does not know the member's ID.
 pub const ANY_MEMBER: &str = "member.millpond.invalid";
-/// A name in the certificate of a process that uses the same one to accept and to dial. Up to 0.2.0 those differ.
-pub const BOTH_WAYS: &str = "both-ways.millpond.invalid";
+/// A name without which a member of 0.7.0 does not recognize this process at its address.
+const BOTH_WAYS: &str = "both-ways.millpond.invalid";
 
 /// An authority's certificate and private key, in PEM.
 #[derive(Clone, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //! reply    length (u32, little-endian) | group (u8, 0) and `Reply` in postcard
 //! ```
 //!
-//! From version 3 on, more appends may follow an append on its stream. Their replies come in the same order.
+//! More appends may follow an append on its stream. Their replies come in the same order.
 //!
 //! The group number is reserved for clusters with several Raft groups. The encoding has no field names, so fields
 //! never change and variants are only added at the end. A new request needs a new [`version`](super::version) of the

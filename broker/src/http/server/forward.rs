@@ -19,7 +19,7 @@
 //!
 //! The leader never forwards, and cancels the request when the follower drops the tunnel. The follower tries again only
 //! if the leader cannot have acted on the request. A follower that shuts down does not drop a take, because the response
-//! may be on its way with leased messages. A leader of 0.6.0 reads `END_WAIT` as the end of the tunnel.
+//! may be on its way with leased messages.
 
 use std::io;
 use std::net::SocketAddr;

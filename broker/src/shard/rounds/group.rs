@@ -19,7 +19,7 @@ use crate::shard::{CommitStats, Shard};
 /// The open group is full, and is committed even if more input is waiting, once it has this many bytes. Slow syncs raise
 /// the limit (see `scale`).
 pub const GROUP_BYTES_TARGET: usize = 1 << 20;
-/// A group of this size takes no further input, however small. With more, a member of 0.6.0 could refuse its entry.
+/// A group of this size takes no further input, however small. With more, a member of 0.7.0 could refuse its entry.
 pub const GROUP_BYTES_MAX: usize = (4 << 20) + (512 << 10);
 const _: () = assert!(GROUP_BYTES_TARGET * (SCALE_MAX as usize) < GROUP_BYTES_MAX);
 /// The open group is full once it has this many records.

@@ -203,7 +203,7 @@ pub struct Report {
     /// The last entry that it has applied.
     pub applied: u64,
     pub arrival: Arrival,
-    /// Whether an entry waits for its disk. `None` before release 0.4.0.
+    /// Whether an entry waits for its disk.
     pub is_storing: Option<bool>,
     /// The error for each member that it keeps failing to reach, by client address.
     pub unreachable: BTreeMap<String, String>,
@@ -240,7 +240,7 @@ pub struct HistoryLimits {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Latency {
-    /// The time in which it stores an entry as a follower. `None` until it has stored one, and in release 0.2.0.
+    /// The time in which it stores an entry as a follower. `None` until it has stored one.
     pub store_us: Option<u64>,
     /// The slowest recent round trip to each voter that it reaches, by ID.
     pub round_trips_us: BTreeMap<u64, u64>,

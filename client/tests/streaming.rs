@@ -8,7 +8,7 @@ use millpond_client::{
     StreamSubscription, SubscribeBuilder, SubscriptionConfig, SubscriptionMode,
 };
 use millpond_protocol::control::{
-    ConsumerNotice, ConsumerOpened, MessageState, SettleRefused, Settled,
+    ConsumerNotice, ConsumerOpened, MessageState, SettleRefused, Settled, StreamHistory,
 };
 use millpond_protocol::frame::FrameType;
 use millpond_protocol::hot::{ConsumerCredit, decode_commit};
@@ -31,12 +31,16 @@ async fn open_with(
     let activating = async {
         let (open, mut deliveries, settlements) = connection.consumer(&opened).await;
         assert_eq!(open.create.unwrap().config.mode, SubscriptionMode::Stream);
-        let active = ConsumerNotice::Active { from: Offset(0) };
-        deliveries.write(FrameType::ConsumerNotice, &active).await;
+        activate(&mut deliveries, Offset(0)).await;
         (deliveries, settlements)
     };
     let (subscription, (deliveries, settlements)) = tokio::join!(opening, activating);
     (subscription.unwrap(), deliveries, settlements)
+}
+
+async fn activate(deliveries: &mut Duplex, from: Offset) {
+    let notice = (ConsumerNotice::Active { from }, StreamHistory::default());
+    deliveries.write(FrameType::ConsumerNotice, &notice).await;
 }
 
 async fn next(subscription: &mut StreamSubscription) -> Result<StreamMessage, Error> {
@@ -84,8 +88,7 @@ async fn a_half_opened_session_is_resumed() {
     let again = ConsumerOpened { resumed: true, ..first };
     let (requested, mut deliveries, _settlements) = connection.consumer(&again).await;
     assert_eq!(requested.resume.map(|resume| resume.session.0), Some(1));
-    let active = ConsumerNotice::Active { from: Offset(0) };
-    deliveries.write(FrameType::ConsumerNotice, &active).await;
+    activate(&mut deliveries, Offset(0)).await;
     assert!(with_timeout(opening).await.unwrap().unwrap().active());
 }
 
@@ -131,8 +134,7 @@ async fn a_resumed_stream_repeats_nothing_and_leaves_nothing_out() {
     let connection = broker.accept().await;
     let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Stream) };
     let (_, mut deliveries, _settlements) = connection.consumer(&again).await;
-    let active = ConsumerNotice::Active { from: Offset(0) };
-    deliveries.write(FrameType::ConsumerNotice, &active).await;
+    activate(&mut deliveries, Offset(0)).await;
     deliveries.deliver(0, 0..6).await;
     assert_eq!(offsets(&mut subscription, 4).await, [2, 3, 4, 5]);
 }
@@ -167,8 +169,7 @@ async fn messages_repeated_by_a_resumed_stream_use_no_credit() {
     let connection = broker.accept().await;
     let again = ConsumerOpened { resumed: true, ..opened(1, SubscriptionMode::Stream) };
     let (_, mut deliveries, _settlements) = connection.consumer(&again).await;
-    let active = ConsumerNotice::Active { from: Offset(0) };
-    deliveries.write(FrameType::ConsumerNotice, &active).await;
+    activate(&mut deliveries, Offset(0)).await;
     for first in [0, 4] {
         while !gives_credit(&mut deliveries, first + 4).await {}
         deliveries.deliver(0, first..first + 4).await;
@@ -205,8 +206,7 @@ async fn a_commit_that_was_not_confirmed_makes_a_resumed_stream_repeat_nothing()
             ..opened(1, SubscriptionMode::Stream)
         };
         let (_, mut deliveries, _settlements) = connection.consumer(&again).await;
-        let active = ConsumerNotice::Active { from: Offset(3) };
-        deliveries.write(FrameType::ConsumerNotice, &active).await;
+        activate(&mut deliveries, Offset(3)).await;
         deliveries.deliver(0, 3..7).await;
         assert_eq!(offsets(&mut subscription, 2).await, [5, 6]);
     }
@@ -232,8 +232,7 @@ async fn a_stream_that_resumes_below_the_committed_offset_is_followed() {
         ..opened(1, SubscriptionMode::Stream)
     };
     let (_, mut deliveries, _settlements) = connection.consumer(&again).await;
-    let active = ConsumerNotice::Active { from: Offset(1) };
-    deliveries.write(FrameType::ConsumerNotice, &active).await;
+    activate(&mut deliveries, Offset(1)).await;
     deliveries.deliver(0, 1..3).await;
     assert_eq!(offsets(&mut subscription, 2).await, [1, 2]);
 }
@@ -249,12 +248,24 @@ async fn a_new_session_reads_from_the_committed_offset_again() {
     let connection = broker.accept().await;
     let other = opened(2, SubscriptionMode::Stream);
     let (_, mut deliveries, _settlements) = connection.consumer(&other).await;
+    activate(&mut deliveries, Offset(0)).await;
     deliveries.deliver(0, 0..2).await;
     assert_eq!(offsets(&mut subscription, 1).await, [0]);
     // It was taken in the lost session, and its offset may now belong to another message.
     let of_old = with_timeout(subscription.commit(Offset(2))).await;
     assert_eq!(of_old, Err(Error::LeaseLost { state: None }));
     assert_eq!(offsets(&mut subscription, 1).await, [1]);
+}
+
+#[tokio::test]
+async fn an_activation_without_a_history_ends_the_stream_as_deleted() {
+    let broker = FakeBroker::start();
+    let (client, connection) = broker.connected().await;
+    let (mut subscription, mut deliveries, _settlements) = open(&client, &connection).await;
+    let bare = ConsumerNotice::Active { from: Offset(0) };
+    deliveries.write(FrameType::ConsumerNotice, &bare).await;
+    deliveries.deliver(0, [0]).await;
+    assert_eq!(next(&mut subscription).await.unwrap_err().code(), Some(ErrorCode::Deleted));
 }
 
 #[tokio::test]
@@ -271,8 +282,7 @@ async fn a_standby_consumer_discards_its_buffered_messages() {
         }
     })
     .await;
-    let active = ConsumerNotice::Active { from: Offset(9) };
-    deliveries.write(FrameType::ConsumerNotice, &active).await;
+    activate(&mut deliveries, Offset(9)).await;
     deliveries.deliver(0, [9]).await;
     assert_eq!(offsets(&mut subscription, 1).await, [9]);
 }
@@ -310,8 +320,7 @@ async fn resumes(connection: &FakeConnection, from: u64) -> (Duplex, Duplex) {
     let again = ConsumerOpened { resumed: true, position, ..opened(1, SubscriptionMode::Stream) };
     let (open, mut deliveries, settlements) = connection.consumer(&again).await;
     assert_eq!(open.resume.unwrap().session.0, 1);
-    let active = ConsumerNotice::Active { from: position };
-    deliveries.write(FrameType::ConsumerNotice, &active).await;
+    activate(&mut deliveries, position).await;
     (deliveries, settlements)
 }
 
@@ -346,8 +355,7 @@ async fn committing_an_older_message_does_not_undo_another_clients_seek() {
     let (mut subscription, mut deliveries, mut settlements) = open(&client, &connection).await;
     deliveries.deliver(0, 0..5).await;
     assert_eq!(offsets(&mut subscription, 5).await, [0, 1, 2, 3, 4]);
-    let seek_result = ConsumerNotice::Active { from: Offset(0) };
-    deliveries.write(FrameType::ConsumerNotice, &seek_result).await;
+    activate(&mut deliveries, Offset(0)).await;
     deliveries.deliver(0, 0..5).await;
     assert_eq!(offsets(&mut subscription, 1).await, [0]);
     let committed = subscription.commit(Offset(5));
@@ -369,8 +377,7 @@ async fn a_resent_commit_does_not_undo_another_clients_seek() {
     assert_eq!(offsets(&mut subscription, 5).await, [0, 1, 2, 3, 4]);
     let committed = subscription.commit(Offset(5));
     settlements.read(FrameType::Commit).await;
-    let seek_result = ConsumerNotice::Active { from: Offset(0) };
-    deliveries.write(FrameType::ConsumerNotice, &seek_result).await;
+    activate(&mut deliveries, Offset(0)).await;
     deliveries.deliver(0, 0..1).await;
     assert_eq!(offsets(&mut subscription, 1).await, [0]);
     connection.disconnect();
@@ -395,8 +402,7 @@ async fn a_second_activation_of_a_resumed_stream_is_treated_as_a_seek() {
 
     let connection = broker.accept().await;
     let (mut deliveries, mut settlements) = resumes(&connection, 2).await;
-    let seek_result = ConsumerNotice::Active { from: Offset(2) };
-    deliveries.write(FrameType::ConsumerNotice, &seek_result).await;
+    activate(&mut deliveries, Offset(2)).await;
     deliveries.deliver(0, 2..5).await;
     assert_eq!(offsets(&mut subscription, 3).await, [2, 3, 4]);
     let frame = settlements.read(FrameType::Commit).await;

@@ -8,28 +8,23 @@ use crate::transport::io::{Deliveries, FrameReader, StreamEnd};
 /// Passes deliveries and notices to the session until the stream ends.
 pub async fn read_deliveries(session: &Session, reader: &mut FrameReader) -> StreamEnd {
     loop {
-        // A large message can take longer to arrive than its lease lasts, so a partial frame also causes renewals.
-        session.set_arriving(false);
-        if let Err(end) = reader.wait_for_data().await {
+        if let Err(end) = read_next(session, reader).await {
             return end;
         }
-        session.set_arriving(true);
-        let frame = match reader.next_deliveries().await {
-            Ok(Deliveries::Delivered(all)) => {
-                session.delivered(all);
-                continue;
-            }
-            Ok(Deliveries::Other(frame)) => frame,
-            Err(end) => return end,
-        };
-        let handled = match frame.kind {
-            FrameType::ConsumerNotice => {
-                frame.decode_with_trailer().map(|(notice, history)| session.notice(notice, history))
-            }
-            found => Err(FrameError::Unexpected { found }),
-        };
-        if let Err(error) = handled {
-            return error.into();
+    }
+}
+
+async fn read_next(session: &Session, reader: &mut FrameReader) -> Result<(), StreamEnd> {
+    // A large message can take longer to arrive than its lease lasts, so a partial frame also causes renewals.
+    session.set_arriving(false);
+    reader.wait_for_data().await?;
+    session.set_arriving(true);
+    match reader.next_deliveries().await? {
+        Deliveries::Delivered(all) => session.delivered(all),
+        Deliveries::Other(frame) => {
+            let frame = frame.expect(FrameType::ConsumerNotice)?;
+            let (notice, history) = frame.decode_with_trailer()?;
+            session.notice(notice, history)
         }
     }
 }

@@ -22,13 +22,14 @@ use crate::message::received::Received;
 #[derive(Clone, Debug)]
 pub struct StreamMessage {
     received: Received,
-    pub(super) history: Option<Arc<StreamHistory>>,
+    pub(super) history: Arc<StreamHistory>,
 }
 
 impl StreamMessage {
     #[inline]
     fn new(buffered: BufferedDelivery) -> Self {
-        Self { received: Received::new(buffered.delivered), history: buffered.history }
+        let history = buffered.history.expect("a stream accepts no delivery before its activation");
+        Self { received: Received::new(buffered.delivered), history }
     }
 
     /// Returns the offset to commit once this message has been processed.

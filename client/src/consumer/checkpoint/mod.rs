@@ -11,7 +11,7 @@
 //! is this one                is not listed  the last restore, or the start of the identity that now has its last offset
 //! ```
 //!
-//! Times decide only where identities cannot: for a checkpoint or a broker of 0.6.0, and beside the last row, where a copy of
+//! Times decide only where identities cannot: for a checkpoint without an origin, and beside the last row, where a copy of
 //! the data directory that was put back has left no record of a restore.
 
 mod stored;
@@ -76,46 +76,32 @@ impl StreamCheckpoint {
         // A dead letter has the publish time of its original.
         let died_at = message.dead_letter().map(|letter| letter.dead_at);
         let time = died_at.unwrap_or(message.published_at());
-        self.advance_to(message.offset(), time, message.history.as_deref())
+        self.advance_to(message.offset(), time, &message.history)
     }
 
     fn check_gap(&self, message: &StreamMessage) -> Result<(), Error> {
-        let committed = message.history.as_ref().map_or(Offset(0), |it| it.committed);
+        let committed = message.history.committed;
         if self.next_offset < committed.min(message.offset()) {
             return Err(Error::StreamGap { checkpoint: self.next_offset, committed });
         }
         Ok(())
     }
 
-    fn advance_to(
-        &mut self,
-        offset: Offset,
-        time: Timestamp,
-        history: Option<&StreamHistory>,
-    ) -> bool {
+    fn advance_to(&mut self, offset: Offset, time: Timestamp, history: &StreamHistory) -> bool {
         let is_reused = offset < self.next_offset;
         if is_reused && !self.is_replaced(offset, time, history) {
             return false;
         }
         // The times of a lost history say nothing about this one.
-        self.latest = if is_reused && history.is_some() { time } else { self.latest.max(time) };
+        self.latest = if is_reused { time } else { self.latest.max(time) };
         self.next_offset = offset.next();
-        self.origin =
-            history.map_or(0, |it| topic_part(it) << 32 | u64::from(it.identity_at(offset)));
+        self.origin = topic_part(history) << 32 | u64::from(history.identity_at(offset));
         true
     }
 
     /// Returns whether the message at an offset that this checkpoint has passed is another than the one that it saw.
-    fn is_replaced(
-        &self,
-        offset: Offset,
-        time: Timestamp,
-        history: Option<&StreamHistory>,
-    ) -> bool {
+    fn is_replaced(&self, offset: Offset, time: Timestamp, history: &StreamHistory) -> bool {
         let is_later = time > self.latest;
-        let Some(history) = history else {
-            return is_later;
-        };
         if self.origin == 0 {
             // A broker's time never goes back, so a time from its future belongs to a history that it has lost.
             if self.latest <= history.now.plus_ms(CLOCK_SKEW_MAX_MS) {

@@ -13,7 +13,7 @@ fn history(runs: &[(u32, u64)], identity: u32) -> StreamHistory {
 
 /// Offers the offsets 0 to 7, all with one time, and returns those that are new.
 fn new_offsets(checkpoint: &mut StreamCheckpoint, history: &StreamHistory, time: u64) -> Vec<u64> {
-    (0..8).filter(|at| checkpoint.advance_to(Offset(*at), Timestamp(time), Some(history))).collect()
+    (0..8).filter(|at| checkpoint.advance_to(Offset(*at), Timestamp(time), history)).collect()
 }
 
 /// Returns a checkpoint that has seen two messages of identity 1 and six of identity 2, under a clock that was a day ahead.
@@ -51,23 +51,6 @@ fn a_checkpoint_without_an_origin_notices_a_time_from_the_future() {
     let same = StreamHistory { now: Timestamp(DAY_US), ..history(&[(1, 2)], 2) };
     assert!(new_offsets(&mut checkpoint, &same, DAY_US).is_empty());
     assert_eq!(new_offsets(&mut checkpoint, &history(&[(1, 2)], 3), 1), [2, 3, 4, 5, 6, 7]);
-}
-
-#[test]
-fn without_identities_only_a_higher_offset_or_a_later_time_is_new() {
-    let mut checkpoint = StreamCheckpoint::default();
-    let mut are_new = |messages: &[(u64, u64)]| -> Vec<_> {
-        let advance =
-            |&(offset, time)| checkpoint.advance_to(Offset(offset), Timestamp(time), None);
-        messages.iter().map(advance).collect()
-    };
-    // The last was redriven to the topic.
-    let first = [(0, 10), (1, 10), (2, 20), (3, 5)];
-    assert_eq!(are_new(&first), [true; 4]);
-    assert_eq!(are_new(&first), [false; 4]);
-    let restored = [(0, 10), (1, 30), (2, 30)];
-    assert_eq!(are_new(&restored), [false, true, true]);
-    assert_eq!(are_new(&restored), [false; 3]);
 }
 
 #[test]

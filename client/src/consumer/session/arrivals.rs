@@ -3,21 +3,26 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use millpond_protocol::SubscriptionMode;
 use millpond_protocol::control::{
     ConsumerNotice, LeaseName, LostReason, Outcome, Settled, StreamHistory,
 };
 use millpond_protocol::hot::Delivered;
+use millpond_protocol::{ErrorCode, SubscriptionMode, WireError};
 
 use super::{BufferedDelivery, Item, NO_SESSION, OrphanedLease, Phase, Session, SessionState};
 use crate::completion::Wakeups;
 use crate::limits::LOST_LEASES_MAX;
 use crate::log;
+use crate::transport::io::StreamEnd;
 
 impl Session {
     /// Adds the messages of a deliver frame to the buffer.
-    pub fn delivered(&self, delivered: Vec<Delivered>) {
+    pub fn delivered(&self, delivered: Vec<Delivered>) -> Result<(), StreamEnd> {
         let mut state = self.state.lock();
+        if state.mode == SubscriptionMode::Stream && state.stream.history.is_none() {
+            let text = "it delivered a stream's messages before it activated the consumer";
+            return Err(StreamEnd::Malformed(text.to_owned()));
+        }
         let orphans = state.orphans.len();
         let expected = state.buffer.len() + delivered.len();
         if state.outstanding == 0 {
@@ -46,6 +51,7 @@ impl Session {
         if let Some(waker) = waker {
             waker.wake();
         }
+        Ok(())
     }
 
     /// Returns true if deliveries may be waiting in the buffer. Signals `settle_work` when that becomes true.
@@ -53,7 +59,11 @@ impl Session {
         self.buffer_watched.load(Ordering::Relaxed)
     }
 
-    pub fn notice(&self, notice: ConsumerNotice, history: Option<StreamHistory>) {
+    pub fn notice(
+        &self,
+        notice: ConsumerNotice,
+        history: Option<StreamHistory>,
+    ) -> Result<(), StreamEnd> {
         let mut state = self.state.lock();
         match notice {
             ConsumerNotice::LeasesLost { leases, .. } if state.mode == SubscriptionMode::Stream => {
@@ -62,7 +72,10 @@ impl Session {
                 }
             }
             ConsumerNotice::LeasesLost { leases, reason } => state.leases_lost(leases, reason),
-            ConsumerNotice::Active { from } => state.activated(from, history),
+            ConsumerNotice::Active { from } => {
+                let deleted = || WireError::new(ErrorCode::Deleted, "the subscription was deleted");
+                state.activated(from, history.ok_or_else(deleted).map_err(StreamEnd::Refused)?);
+            }
             ConsumerNotice::Standby => {
                 state.stream.active = Some(false);
                 state.stream.activation = None;
@@ -90,6 +103,7 @@ impl Session {
         if let Some(waker) = waker {
             waker.wake();
         }
+        Ok(())
     }
 
     pub fn settled(&self, settled: &Settled) -> Result<(), String> {

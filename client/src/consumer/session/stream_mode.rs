@@ -31,7 +31,7 @@ pub(super) struct StreamPosition {
     pub activation: Option<Activation>,
     /// True if the last change of role that the application has taken is an activation.
     pub is_reported_active: bool,
-    /// The trailer of the last `Active` notice. A broker of 0.6.0 sends none.
+    /// The trailer of the last `Active` notice.
     pub history: Option<Arc<StreamHistory>>,
 }
 
@@ -45,10 +45,10 @@ pub(super) struct Activation {
 
 impl StreamPosition {
     /// Returns false if the last message that has arrived is not in this history, as on a copy of the data that was put back.
-    fn is_part_of(&self, history: Option<&StreamHistory>) -> bool {
+    fn is_part_of(&self, history: &StreamHistory) -> bool {
         let last = Offset(self.next.0.saturating_sub(1));
-        let both = self.history.as_deref().zip(history).filter(|_| self.next > self.committed);
-        both.is_none_or(|(old, new)| old.identity_at(last) == new.identity_at(last))
+        let old = self.history.as_deref().filter(|_| self.next > self.committed);
+        old.is_none_or(|old| old.identity_at(last) == history.identity_at(last))
     }
 
     pub fn record_taken(&mut self, end: Offset) {
@@ -139,13 +139,13 @@ impl SessionState {
     }
 
     /// Handles the notice that this consumer is active and reads from `from`.
-    pub(super) fn activated(&mut self, from: Offset, history: Option<StreamHistory>) {
+    pub(super) fn activated(&mut self, from: Offset, history: StreamHistory) {
         let was_active = self.stream.active.replace(true) == Some(true);
         // A resumed session continues after the messages that it has. Any other activation restarts at `from`.
         let continues = std::mem::take(&mut self.stream.resumed)
             && self.stream.activation.is_some()
-            && self.stream.is_part_of(history.as_ref());
-        self.stream.history = history.map(Arc::new);
+            && self.stream.is_part_of(&history);
+        self.stream.history = Some(Arc::new(history));
         if !continues {
             // The broker may repeat the notice of a seek. That is no new activation unless a message has arrived in between.
             let repeated =

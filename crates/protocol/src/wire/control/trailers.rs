@@ -1,5 +1,4 @@
-//! The structures that follow the frozen fields of a frame. A client that does not know one ignores its bytes, and a broker
-//! of 0.6.0 sends none.
+//! The structures that follow the frozen fields of a frame. A client that does not know one ignores its bytes.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +15,8 @@ pub struct SessionTiming {
     pub idle_timeout_ms: u64,
 }
 
-/// Follows the notice `Active`. It lets a stream's consumer compare a saved position with the broker's data.
+/// Follows the notice `Active`, unless the subscription has just been deleted. It lets a stream's consumer compare a saved position
+/// with the broker's data.
 ///
 /// Each start of a broker begins a random identity, which is part of the IDs of later messages. So two messages with the same
 /// topic and offset are the same only if their identities are.

@@ -34,7 +34,7 @@ impl Client {
     }
 
     /// Like [`execute`](Self::execute), but discards no message that has arrived since this [`preview`](Self::preview).
-    /// An update, and a broker before 0.7.0, ignore the preview.
+    /// An update ignores the preview.
     ///
     /// # Errors
     /// Also `Rejected` with `NotEmpty` if messages have arrived before a purge of a topic, a deletion or a seek to the end.

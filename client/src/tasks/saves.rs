@@ -2,7 +2,6 @@
 //! worker holds the job.
 
 use millpond_protocol::call::{Method, ReadSavedValues, SaveValues, SavedValue};
-use millpond_protocol::{ErrorCode, WireError};
 use tokio::time::sleep;
 
 use super::calls;
@@ -16,13 +15,7 @@ pub(super) async fn save(job: &Job, values: Vec<SavedValue>) -> Result<(), Error
     call.subscription = job.subscription().to_owned();
     call.receipt = job.extender.receipt()?;
     call.values = values;
-    match repeat(job, &call, "saving the value").await {
-        Err(Error::Version(cause)) => {
-            let text = format!("steps and saved values need a newer broker; upgrade it ({cause})");
-            Err(Error::Rejected(WireError::new(ErrorCode::Version, text)))
-        }
-        saved => saved.map(drop),
-    }
+    repeat(job, &call, "saving the value").await.map(drop)
 }
 
 pub(super) async fn read(job: &Job) -> Result<Vec<SavedValue>, Error> {

@@ -172,7 +172,7 @@ impl<T> TaskJob<T> {
     ///
     /// # Errors
     /// A permanent error if the value exceeds a limit or contains NaN, if a step of this attempt has the name, or if the
-    /// broker is too old. An ordinary one if the broker refuses the save for another reason. If the value cannot be saved or is
+    /// broker cannot save values. An ordinary one if the broker refuses the save for another reason. If the value cannot be saved or is
     /// refused, the attempt ends with that error whatever the handler returns, and no further step or save starts.
     pub async fn save(
         &self,

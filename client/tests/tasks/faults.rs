@@ -234,7 +234,7 @@ async fn progress_waits_for_the_response_to_the_last_report() {
 }
 
 #[tokio::test]
-async fn a_save_is_repeated_while_the_broker_has_no_room_and_fails_the_job_if_it_is_too_old() {
+async fn a_save_is_repeated_while_the_broker_has_no_room_and_fails_the_job_if_it_cannot_save() {
     with_worker(async |broker| {
         let (mut deliveries, mut settlements) = broker.start().await;
         deliver::<Save>(&mut deliveries).await;
@@ -251,7 +251,7 @@ async fn a_save_is_repeated_while_the_broker_has_no_room_and_fails_the_job_if_it
         let Some(Outcome::Reject { reason, .. }) = settled.outcome else {
             panic!("{settled:?}");
         };
-        assert!(reason.contains("need a newer broker"), "{reason}");
+        assert!(reason.contains("refused by the test"), "{reason}");
     })
     .await;
 }

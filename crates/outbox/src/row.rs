@@ -12,7 +12,6 @@ use serde_json::{Map, Value};
 use crate::limits::{ERROR_CHARS_MAX, HEADERS_CHARS_MAX};
 
 /// The header whose duration is added to `deliver_at`, which the table limits to 30 days ahead. It is not published.
-/// Its name is reserved, so a relay of version 0.2.0 fails the row instead of sending it early.
 const DELAY_HEADER: &str = "mp-delay";
 
 /// The columns of a row. A table that was made by other means may lack the checks, so nothing here is trusted.

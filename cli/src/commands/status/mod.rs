@@ -64,7 +64,7 @@ struct Status {
 
 impl Status {
     fn to_json(&self) -> json::Status<'_> {
-        json::Status::new(&self.view, Some(&self.space), Some(&self.problems))
+        json::Status::new(&self.view, &self.space, &self.problems)
     }
 }
 
@@ -132,18 +132,16 @@ fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
         (space.unused_bytes, "unused"),
     ];
     let mut fields = Vec::from_iter(sizes_text(&holders).map(|text| ("held by", text)));
-    if space.directory_bytes() > space.log_bytes() {
-        let parts = sizes_text(&[
-            (space.log_bytes(), "log"),
-            (space.result_bytes, "results"),
-            (space.snapshot_bytes, "snapshots"),
-            (space.spare_bytes, "preallocated"),
-            (space.reserve_bytes, "reserve"),
-            (space.other_bytes, "other"),
-        ]);
-        let total = size::format(space.directory_bytes());
-        fields.extend(parts.map(|parts| ("directory", format!("{total}: {parts}"))));
-    }
+    let parts = sizes_text(&[
+        (space.log_bytes(), "log"),
+        (space.result_bytes, "results"),
+        (space.snapshot_bytes, "snapshots"),
+        (space.spare_bytes, "preallocated"),
+        (space.reserve_bytes, "reserve"),
+        (space.other_bytes, "other"),
+    ]);
+    let total = size::format(space.directory_bytes());
+    fields.extend(parts.map(|parts| ("directory", format!("{total}: {parts}"))));
     if space.copy_bytes > 0 {
         let needed = size::format(space.copy_bytes);
         fields.push(("copy", format!("a member needs {needed} free to receive one")));

@@ -180,8 +180,7 @@ impl Resolved<SubscriptionSettings> {
         ))
     }
 
-    /// Returns the warning for an update of the subscription `name` of `topic` that the SQS API of version 0.2.0
-    /// does not report.
+    /// Returns the warning for an update of the subscription `name` of `topic` that the SQS API does not report.
     #[must_use]
     pub fn sqs_warning(&self, topic: &str, name: &str) -> Option<String> {
         let old = &self.current.as_ref()?.config;

@@ -1,7 +1,7 @@
 //! The `mp-` headers with which several messages lead to one run: a coalesce key, and the longest wait of a debounce.
 //!
 //! A coalesce key is separate from the idempotency key, which still makes a resend harmless. The quiet time of a
-//! debounced message is its delay. A broker of version 0.2.0 refuses both headers.
+//! debounced message is its delay.
 
 use std::time::Duration;
 

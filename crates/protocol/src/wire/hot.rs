@@ -137,7 +137,7 @@ pub enum AckKind {
     /// The messages were already stored, but the broker no longer remembers their offsets.
     DuplicateUnknown,
     /// The messages were not stored, because their idempotency keys or unique keys were claimed. The offset is the
-    /// claimant's. Only a message that has such a key gets this kind, so clients of version 0.1.0 never see it.
+    /// claimant's. Only a message that has such a key gets this kind.
     Repeat,
 }
 

@@ -18,7 +18,7 @@ pub(crate) async fn status(request: ApiRequest) -> Handled {
     while let Some(page) = reply.value.next_page().await? {
         all.add_rows(&page.rows);
     }
-    ok(&Status::new(&reply.value.status, Some(&space), Some(&problems::list(all))))
+    ok(&Status::new(&reply.value.status, &space, &problems::list(all)))
 }
 
 pub(crate) async fn show(request: ApiRequest) -> Handled {

@@ -59,7 +59,7 @@ pub struct Caller<'a> {
     pub tokens_required: bool,
     /// Whether the broker is a member of a cluster.
     pub cluster: bool,
-    /// Rises when requests gain fields, which an older broker would refuse. A broker that omits it has level 1.
+    /// Rises when requests gain fields, which an older broker would refuse.
     pub api_level: u32,
     /// Whether the broker's time moves only on request.
     pub manual_clock: bool,

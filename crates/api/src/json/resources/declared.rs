@@ -64,7 +64,7 @@ pub struct SubscriptionReport<'a> {
     pub details: SubscriptionDetails<'a>,
     pub declared: Vec<DeclaredSetting<'a>>,
     /// The ready messages that could be delivered now if there were enough consumers, under the subscription's order,
-    /// limits, rates and circuit breaker. Null if the broker is older than 0.3.0.
+    /// limits, rates and circuit breaker.
     pub runnable: Option<u64>,
     /// Runnable and in flight: the figure to scale workers by.
     pub demand: Option<u64>,

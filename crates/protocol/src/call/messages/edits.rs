@@ -377,8 +377,7 @@ impl BulkEdit {
         self
     }
 
-    /// Limits the bulk action to the messages that its count has found, as far as they still match. With a broker before
-    /// 0.7.0, it limits only their number.
+    /// Limits the bulk action to the messages that its count has found, as far as they still match.
     #[must_use]
     pub fn only_counted(mut self, count: &MatchCount) -> Self {
         self.selection.counted.clone_from(&count.counted);

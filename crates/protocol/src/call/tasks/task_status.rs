@@ -146,7 +146,7 @@ tagged! {
         /// A clause about the task, such as `is paused`. It may quote a worker's text.
         2 => text: String,
         3 => since: Option<Timestamp>,
-        /// The start of `text`, without any words of a worker. Empty before version 0.6.0.
+        /// The start of `text`, without any words of a worker.
         4 => summary: String,
         /// The worker's words with which `text` ends.
         5 => quote: Option<String>,

@@ -1,7 +1,6 @@
 //! The `mp-` headers that may be published: a priority, an idempotency key, a unique key, and those of `coalesce.rs`.
 //!
-//! They are headers so that messages keep their layout. A broker of version 0.1.0 refuses them instead of ignoring
-//! them, and its consumers see ordinary headers.
+//! They are headers so that messages keep their layout.
 
 use super::{MessageError, RESERVED_PREFIX};
 use crate::basics::limits::{DELAY_MS_MAX, IDEMPOTENCY_KEY_BYTES_MAX, PRIORITY_MAX};
@@ -16,8 +15,7 @@ pub const UNIQUE_KEY_HEADER: &str = "mp-unique-key";
 pub const COALESCE_KEY_HEADER: &str = "mp-coalesce-key";
 /// The header that makes a message debounced. It holds the longest wait in decimal milliseconds, and follows the key.
 pub const DEBOUNCE_MAX_HEADER: &str = "mp-debounce-max-ms";
-/// The header that tells a sender's repeated request from another send with the same idempotency key. It lacks the reserved
-/// prefix, so that older brokers accept it.
+/// The header that tells a sender's repeated request from another send with the same idempotency key.
 pub const SEND_ID_HEADER: &str = "millpond-send-id";
 /// The longest quiet time and the longest wait of a debounce, in milliseconds (30 days).
 pub const DEBOUNCE_MS_MAX: u64 = DELAY_MS_MAX;

@@ -18,9 +18,6 @@
 //! A message with only a payload uses the plain layout, in which the payload starts at byte 16. Most messages are
 //! plain, and this saves encrypting, sending and syncing 24 zero bytes for each.
 //!
-//! A broker of version 0.2.0 refuses any flag, and a delay field above 30 days. It therefore refuses every longer
-//! delay, and never delivers such a message early.
-//!
 //! Integers are little-endian. The broker keeps its metadata (offset, timestamp, attempt) outside these bytes, so the
 //! producer computes the checksum once and the message is passed on as an unmodified slice.
 

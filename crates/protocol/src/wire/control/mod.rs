@@ -235,7 +235,7 @@ pub enum Outcome {
 /// The code of a rejection that *keeps* a dead letter, which an ack would remove. In a subscription of a dead-letter topic,
 /// it counts as a success. Its bytes spell "KEEP".
 pub const KEEP_CODE: u32 = 0x4b45_4550;
-/// The reason to send with [`KEEP_CODE`]. A broker below feature level 6 recognizes only this text.
+/// The reason to send with [`KEEP_CODE`].
 pub const KEEP_REASON: &str = "the hook on_dead has run";
 
 /// Why a consumer rejected a message. Becomes the [`DeadReason`].

@@ -100,7 +100,6 @@ pub use read::part::{BodyPosition, Boundary};
 pub use read::reader::LogReader;
 pub use rebuild::cut::{cut_at, files_from};
 pub use rebuild::{ExtendEnd, LaterSegment, Rebuild, captured_segments, set_store_id};
-pub use reclaim::compact::{CompactDone, CompactJob};
 pub use reclaim::pack::{
     Eraser, Kept, PACKED_FILE_BYTES, PACKED_RECORD_BYTES, PackDone, PackJob, PackOutcome,
 };

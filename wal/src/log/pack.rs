@@ -14,7 +14,7 @@ impl<S: Storage> Log<S> {
     }
 
     /// Creates a job that packs `count` segments, from `first` on, into one file of at most `bytes_max`. It reads no file.
-    /// Only one job that compacts or packs may exist at a time.
+    /// Only one such job may exist at a time.
     pub fn pack_job(
         &self,
         first: SegmentId,

@@ -38,6 +38,7 @@ pub(crate) enum Change {
     Removed {
         ids: Vec<SegmentId>,
     },
+    /// Replaces a segment with a sparse copy that has padded entries. Only earlier releases have written it.
     Compacted {
         id: SegmentId,
         generation: u32,

@@ -19,18 +19,20 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::files;
-use super::sparse::live_rows;
 use crate::error::{IndexRange, JobError};
 use crate::format::entry::{LogIndex, RecordId};
 use crate::format::record::{RECORD_HEADER_BYTES, RecordHead, Records};
 use crate::format::segment::{
     Contents, ENTRIES_START, Footer, Layout, SegmentHeader, SegmentId, sealed_bytes,
 };
-use crate::format::segment_index::{OpenIndex, RecordLocation, Row, packed_index_blocks};
-use crate::read::catalog::Segment;
+use crate::format::segment_index::{
+    IndexError, OpenIndex, RecordLocation, Row, SealedIndex, packed_index_blocks,
+};
+use crate::planted::{self, Bug};
+use crate::read::catalog::{SealedBody, Segment};
 use crate::read::retire::Pin;
 use crate::storage::buffer::BufferPool;
-use crate::storage::{BLOCK_BYTES, Storage, StorageFile};
+use crate::storage::{BLOCK_BYTES, Storage, StorageFile, read_exact_at};
 use crate::write::seal::write_footer;
 
 /// The part of the log that is still needed.
@@ -87,6 +89,13 @@ pub struct PackDone<S: Storage> {
     /// The ID and generation of each source.
     pub(crate) sources: Vec<(SegmentId, u32)>,
     pub(crate) made: Result<Segment<S::File>, PackOutcome>,
+}
+
+impl<S: Storage> PackDone<S> {
+    /// Returns the number of segments that the new file replaces, or 0 if there is none.
+    pub fn replaced(&self) -> usize {
+        if self.made.is_ok() { self.sources.len() } else { 0 }
+    }
 }
 
 /// The effect of a [`PackJob`].
@@ -319,6 +328,26 @@ impl Plan {
         let blocks = packed_index_blocks(topics as u64, self.index.rows as u64, records as u64);
         sealed_bytes(self.records_end, u32::try_from(blocks).unwrap_or(u32::MAX))
     }
+}
+
+/// Returns the live rows of a segment. It bypasses the memory map for the reason given at [`files::unmapped`].
+fn live_rows<F: StorageFile>(
+    sealed: &SealedBody<F>,
+    live: impl Fn(&Row) -> bool,
+) -> Result<Vec<Row>, IndexError> {
+    let mut segment_index =
+        SealedIndex::new(&sealed.footer, |at, block| read_exact_at(&sealed.file, at, block));
+    let mut rows = Vec::new();
+    for nth in 0..sealed.footer.rows {
+        let row = segment_index.nth_row(nth)?;
+        if live(&row) {
+            rows.push(row);
+        }
+    }
+    if planted::is(Bug::CleaningDropsLive) {
+        rows.pop();
+    }
+    Ok(rows)
 }
 
 /// Returns the locations of the `wanted` records that a segment has, by ascending ID, or else the corrupt entries.

@@ -103,8 +103,8 @@ fn a_capture_outlives_compaction_and_removal_and_counts_what_it_pins() {
     cover(&mut log);
     cover(&mut log);
     let ids: Vec<_> = log.segments().iter().map(|segment| segment.id).collect();
-    let job = log.compact_job(ids[0], [place(2, 0)], |_| false).unwrap();
-    log.install_compacted(job.run().unwrap()).unwrap();
+    let job = log.pack_job(ids[0], 1, keep([place(2, 0)]), u64::MAX).unwrap();
+    log.install_packed(job.run().unwrap()).unwrap();
     log.remove_segments(&ids[1..]).unwrap();
     unlink(&mut log);
     let total: u64 = before.parts().iter().map(|part| part.range.end - part.range.start).sum();

@@ -1,79 +1,88 @@
-//! Tests of compaction and truncation: live records keep their IDs, and truncated entries never reappear.
+//! Tests of compaction and truncation: live records keep their IDs, and truncated entries never reappear. `pack.rs` has
+//! the tests of the packed format.
 
 use std::convert::Infallible;
+use std::path::Path;
 
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{DirStorage, Mapping, Storage, StorageFile};
 use millpond_wal::{
-    Contents, IndexRange, Log, LogError, LogIndex, Options, Pace, ReadError, verify,
+    Contents, IndexRange, Kept, Log, LogError, LogIndex, Options, Pace, PackOutcome, ReadError,
+    verify,
 };
 
 use crate::support::{
-    TOPIC, append, cover, expect_record, files, open, options, place, reopen, stamp_of, unlink,
+    TOPIC, append, cover, expect_record, files, keep, open, options, place, reopen, stamp_of,
+    unlink,
 };
 
 const BYTES: usize = 3000;
+const ENTRIES: u64 = 12;
 
-#[test]
-fn live_records_keep_their_ids_in_a_compacted_segment() {
-    let storage = SimStorage::new(1);
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 3, 800).unwrap();
+/// Returns a log whose first segment can be compacted.
+fn filled<S: Storage>(storage: &S) -> Log<S> {
+    let (mut log, _) = open(storage);
+    for _ in 0..ENTRIES {
+        append(&mut log, 1, BYTES).unwrap();
     }
     cover(&mut log);
-    let before = log.segments()[0].clone();
-    let dead = place(3, 1);
-    let live = place(3, 2);
-    // Keep one live row, and one record that has no row but is still referenced.
-    let job = log.compact_job(before.id, [place(5, 0)], |row| row.place == live).unwrap();
-    assert_eq!(job.live_rows(), (1, 3 * before.last.0));
-    let done = job.run().unwrap();
-    assert_eq!(done.corrupt_entries(), None);
-    let reader = log.reader();
-    let freed = log.install_compacted(done).unwrap();
-    let after = log.segments()[0].clone();
-    assert_eq!((after.contents, after.generation), (Contents::Sparse, 1));
-    assert_eq!((after.first, after.last), (before.first, before.last));
-    assert_eq!(freed, before.bytes - after.bytes);
-    assert!(freed > 0);
+    log
+}
 
-    let check = |reader: &millpond_wal::LogReader<SimStorage>| {
-        expect_record(reader, live, 800);
-        expect_record(reader, place(5, 0), 800);
-        assert!(matches!(reader.record(dead), Err(ReadError::NotFound(_))));
-        assert!(matches!(reader.record(place(4, 0)), Err(ReadError::NotFound(_))));
-        let found = reader.find(TOPIC, stamp_of(1, 0)).unwrap().unwrap();
-        assert_eq!(found.place, live);
-        let next_row = reader.find(TOPIC, stamp_of(3, 3)).unwrap().unwrap();
-        assert_eq!(next_row.place, place(before.last.0 + 1, 0));
-    };
-    check(&reader);
+/// Keeps the entries from `first` on.
+fn keep_from(first: u64) -> Kept {
+    keep((first..=ENTRIES).map(|index| place(index, 0)))
+}
+
+fn compact_first<S: Storage>(log: &mut Log<S>, kept: Kept) -> PackOutcome {
+    let job = log.pack_job(log.segments()[0].id, 1, kept, u64::MAX).unwrap();
+    log.install_packed(job.run().unwrap()).unwrap()
+}
+
+/// Below feature level 3, compaction has kept each entry's header and padding.
+#[test]
+fn a_sparse_segment_of_an_earlier_release_is_read_and_packed() {
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/damage/stores/format-8");
+    let dir = tempfile::tempdir().unwrap();
+    for file in std::fs::read_dir(golden).unwrap().flatten() {
+        std::fs::copy(file.path(), dir.path().join(file.file_name())).unwrap();
+    }
+    let storage = DirStorage::open(dir.path(), Mapping::Off).unwrap();
+    let mut log = Log::open(storage.clone(), options()).unwrap().log;
+    log.replay(|_, _| Ok::<(), Infallible>(())).unwrap();
+    let sparse = log.segments()[0].clone();
+    assert_eq!(sparse.contents, Contents::Sparse);
+
+    let reader = log.reader();
+    let mut kept = Kept::default();
+    let mut records = Vec::new();
+    for span in sparse.topics.iter() {
+        kept.offsets.entry(span.topic).or_default().push(span.first_offset..span.end_offset);
+        let rows = reader.rows(span.topic, span.first_offset, span.rows as usize).unwrap();
+        for row in rows {
+            records.push((row.place, reader.record(row.place).unwrap().body));
+        }
+    }
+    // A packed segment has no entries.
+    let has_entry = || reader.entry(records[0].0.index).is_ok();
+    assert!(has_entry());
+    assert!(matches!(compact_first(&mut log, kept), PackOutcome::Packed { .. }));
+    assert!(!has_entry());
+    for (id, body) in &records {
+        assert_eq!(reader.record(*id).unwrap().body, body);
+    }
     log.close().unwrap();
-    assert!(verify(&storage).unwrap().is_good());
-    let (log, _) = open(&storage);
-    check(&log.reader());
+    assert_eq!(verify(&storage).unwrap().findings, []);
 }
 
 #[test]
 fn a_job_is_outdated_once_the_segment_was_compacted() {
     let storage = SimStorage::new(1);
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 1, BYTES).unwrap();
-    }
-    let id = log.segments()[0].id;
-    assert!(matches!(log.compact_job(id, [], |_| true), Err(LogError::NotSealed(_))));
-    cover(&mut log);
-    let first =
-        log.compact_job(id, [], |row| row.place.index > LogIndex(5)).unwrap().run().unwrap();
-    log.install_compacted(first).unwrap();
-    let second = log.compact_job(id, [], |row| row.place.index > LogIndex(9)).unwrap();
-    let stale = log.compact_job(id, [], |row| row.place.index > LogIndex(9)).unwrap();
-    let second = second.run().unwrap();
-    log.install_compacted(second).unwrap();
+    let mut log = filled(&storage);
+    let stale = log.pack_job(log.segments()[0].id, 1, keep_from(10), u64::MAX).unwrap();
+    compact_first(&mut log, keep_from(10));
     let stale = stale.run().unwrap();
-    assert!(matches!(log.install_compacted(stale), Err(LogError::Outdated(_))));
+    assert!(matches!(log.install_packed(stale), Err(LogError::Outdated(_))));
     unlink(&mut log);
     assert_eq!(files(&storage, "seg-").len(), log.segments().len());
     expect_record(&log.reader(), place(10, 0), BYTES);
@@ -82,17 +91,12 @@ fn a_job_is_outdated_once_the_segment_was_compacted() {
 #[test]
 fn compacting_a_segment_that_is_removed_meanwhile_leaves_no_file() {
     let storage = SimStorage::new(1);
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 1, BYTES).unwrap();
-    }
-    cover(&mut log);
+    let mut log = filled(&storage);
     let id = log.segments()[0].id;
-    let live = |row: &millpond_wal::Row| row.place.index > LogIndex(5);
-    let done = log.compact_job(id, [], live).unwrap().run().unwrap();
+    let done = log.pack_job(id, 1, keep_from(6), u64::MAX).unwrap().run().unwrap();
     log.remove_segments(&[id]).unwrap();
-    let overtaken = log.install_compacted(done).map(drop);
-    assert!(matches!(overtaken, Err(LogError::UnknownSegment(gone)) if gone == id));
+    let overtaken = log.install_packed(done);
+    assert!(matches!(overtaken, Err(LogError::Outdated(gone)) if gone == id));
     unlink(&mut log);
     assert_eq!(files(&storage, "seg-").len(), log.segments().len());
 }
@@ -100,11 +104,7 @@ fn compacting_a_segment_that_is_removed_meanwhile_leaves_no_file() {
 #[test]
 fn a_segment_with_a_corrupt_index_is_excluded_from_compaction() {
     let storage = SimStorage::new(1);
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 1, BYTES).unwrap();
-    }
-    cover(&mut log);
+    let mut log = filled(&storage);
     let segment = log.segments()[0].clone();
     let name = files(&storage, "seg-").remove(0);
     // The file ends with two copies of four blocks: topic spans, entry locations, rows and the footer.
@@ -112,8 +112,7 @@ fn a_segment_with_a_corrupt_index_is_excluded_from_compaction() {
         let rows_at = segment.bytes - copy * 4 * 4096 + 2 * 4096;
         storage.corrupt(&name, rows_at + 100, 4).unwrap();
     }
-    let refused = log.compact_job(segment.id, [], |_| true).map(drop);
-    assert!(matches!(refused, Err(LogError::Read(ReadError::Damaged(_)))));
+    assert!(matches!(compact_first(&mut log, keep_from(1)), PackOutcome::Corrupt(..)));
     assert!(log.segments()[0].damaged, "it is not chosen again");
 }
 
@@ -122,85 +121,54 @@ fn a_segment_with_a_corrupt_index_is_excluded_from_compaction() {
 fn rows_that_a_mapped_file_no_longer_has_are_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let storage = DirStorage::open(dir.path(), Mapping::On).unwrap();
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 1, BYTES).unwrap();
-    }
-    cover(&mut log);
-    let id = log.segments()[0].id;
+    let mut log = filled(&storage);
     let file = storage.open(&files(&storage, "seg-")[0]).unwrap();
     file.set_len(4096).unwrap();
-    let refused = log.compact_job(id, [], |_| true).map(drop);
-    assert!(matches!(refused, Err(LogError::Read(ReadError::Damaged(_)))));
+    assert!(matches!(compact_first(&mut log, keep_from(1)), PackOutcome::Corrupt(..)));
 }
 
 /// The index and the footer are stored twice, so losing the last block is harmless.
 #[test]
 fn compaction_of_a_truncated_segment_may_be_interrupted() {
     let storage = SimStorage::new(1);
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 1, BYTES).unwrap();
-    }
-    cover(&mut log);
+    let log = filled(&storage);
     let segment = log.segments()[0].clone();
     log.close().unwrap();
     let file = storage.open(&files(&storage, "seg-")[0]).unwrap();
     file.set_len(segment.bytes - 4096).unwrap();
 
-    let (mut log, _) = open(&storage);
-    let job = log.compact_job(segment.id, [], |row| row.place == place(3, 0));
-    job.unwrap().run().unwrap();
+    let (log, _) = open(&storage);
+    let job = log.pack_job(segment.id, 1, keep([place(3, 0)]), u64::MAX);
+    assert_eq!(job.unwrap().run().unwrap().replaced(), 1);
     drop(log);
     let (log, _) = open(&storage);
     expect_record(&log.reader(), place(4, 0), BYTES);
 }
 
 #[test]
-fn a_segment_with_a_corrupt_live_record_is_not_compacted() {
+fn only_a_corrupt_record_that_is_live_prevents_compaction() {
     let storage = SimStorage::new(1);
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 1, BYTES).unwrap();
-    }
-    cover(&mut log);
+    let mut log = filled(&storage);
     let name = files(&storage, "seg-").remove(0);
     storage.corrupt(&name, 3 * 4096 + 200, 4).unwrap();
     let id = log.segments()[0].id;
-    let before = files(&storage, "");
-    let done = log.compact_job(id, [], |_| true).unwrap().run().unwrap();
     let damaged = IndexRange { first: LogIndex(3), last: LogIndex(3) };
-    assert_eq!(done.corrupt_entries(), Some(damaged));
-    assert_eq!(log.install_compacted(done).unwrap(), 0);
-    assert!(log.segments()[0].damaged);
-    assert_eq!(files(&storage, ""), before, "no file is created or deleted");
+    assert_eq!(compact_first(&mut log, keep_from(1)), PackOutcome::Corrupt(id, damaged));
     expect_record(&log.reader(), place(4, 0), BYTES);
     let kept = log.reader().record(place(3, 0));
     assert!(matches!(kept, Err(ReadError::Damaged(range)) if range == damaged));
-    // Corruption in a dead record does not prevent compaction.
-    let live = |row: &millpond_wal::Row| row.place.index > LogIndex(5);
-    let done = log.compact_job(id, [], live).unwrap().run().unwrap();
-    assert_eq!(done.corrupt_entries(), None);
+    assert!(matches!(compact_first(&mut log, keep_from(6)), PackOutcome::Packed { .. }));
 }
 
 #[test]
 fn a_read_error_cancels_compaction_and_leaves_the_log_writable() {
     let storage = SimStorage::new(1);
-    let (mut log, _) = open(&storage);
-    for _ in 0..12 {
-        append(&mut log, 1, BYTES).unwrap();
-    }
-    cover(&mut log);
+    let mut log = filled(&storage);
     let name = files(&storage, "seg-").remove(0);
     storage.fail_reads(&name, 3 * 4096..4 * 4096).unwrap();
     let id = log.segments()[0].id;
-    let before = files(&storage, "");
-    let done = log.compact_job(id, [], |_| true).unwrap().run().unwrap();
     let unreadable = IndexRange { first: LogIndex(3), last: LogIndex(3) };
-    assert_eq!(done.corrupt_entries(), Some(unreadable));
-    assert_eq!(log.install_compacted(done).unwrap(), 0);
-    assert!(log.segments()[0].damaged);
-    assert_eq!(files(&storage, ""), before);
+    assert_eq!(compact_first(&mut log, keep_from(1)), PackOutcome::Corrupt(id, unreadable));
     append(&mut log, 1, BYTES).unwrap();
 }
 

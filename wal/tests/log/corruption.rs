@@ -7,11 +7,13 @@ use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::{Storage, StorageFile};
 use millpond_wal::{
     ChunkId, Defect, DumpItem, FindingKind, IndexRange, Log, LogError, LogIndex, Options,
-    ReadError, ReplayEnd, Replayed, Row, SegmentDefect, Severity, Stage, VerifyReport, dump,
+    ReadError, ReplayEnd, Replayed, SegmentDefect, Severity, Stage, VerifyReport, dump,
     salvage_accept_loss, verify,
 };
 
-use crate::support::{TOPIC, append, cover, expect_record, files, open, options, place, reopen};
+use crate::support::{
+    TOPIC, append, cover, expect_record, files, keep, open, options, place, reopen,
+};
 
 /// Bytes of a test record; an entry of one such record takes one block.
 const BYTES: usize = 3000;
@@ -463,9 +465,8 @@ fn a_lost_compacted_segment_is_reported_with_and_without_its_rows() {
     }
     cover(&mut log);
     let compacted = log.segments()[0].clone();
-    let live = |row: &Row| row.place.index == LogIndex(2);
-    let done = log.compact_job(compacted.id, [], live).unwrap().run().unwrap();
-    log.install_compacted(done).unwrap();
+    let job = log.pack_job(compacted.id, 1, keep([place(2, 0)]), u64::MAX);
+    log.install_packed(job.unwrap().run().unwrap()).unwrap();
     log.close().unwrap();
     for snapshot in files(&storage, "snapshot-") {
         storage.remove(&snapshot).unwrap();
@@ -665,8 +666,8 @@ fn a_manifest_from_before_a_compaction_is_refused_while_the_old_file_is_deleted(
     cover(&mut log);
     let id = log.segments()[0].id;
     let old = contents(&storage)["manifest"].clone();
-    let job = log.compact_job(id, [], |row| row.place == place(1, 0));
-    log.install_compacted(job.unwrap().run().unwrap()).unwrap();
+    let job = log.pack_job(id, 1, keep([place(1, 0)]), u64::MAX);
+    log.install_packed(job.unwrap().run().unwrap()).unwrap();
     log.unlink_job(Pace::Step).unwrap().run();
     drop(log);
     let file = storage.open("manifest").unwrap();

@@ -209,8 +209,7 @@ impl World {
             15 => self.spare(log),
             16 => self.snapshot(log),
             17 => self.remove(log),
-            18 => self.compact(log),
-            19 | 20 => self.pack(log),
+            18..=20 => self.pack(log),
             21 => self.truncate(log),
             _ => self.write_durable_index(log),
         };
@@ -300,27 +299,6 @@ impl World {
             log.install_unlinked(done);
         }
         Ok(())
-    }
-
-    fn compact(&mut self, log: &mut Log<SimStorage>) -> Result<(), LogError> {
-        let covered: Vec<_> =
-            log.segments().into_iter().filter(|segment| segment.covered).collect();
-        let Some(segment) = self.rng.choose(&covered) else {
-            return Ok(());
-        };
-        let is_live = |place: RecordId| (place.index.0 + u64::from(place.record)).is_multiple_of(2);
-        self.expected.retain(|place, _| {
-            place.index < segment.first || place.index > segment.last || is_live(*place)
-        });
-        let job = match log.compact_job(segment.id, [], |row| is_live(row.place)) {
-            // The segment is packed.
-            Err(LogError::Outdated(_)) => return Ok(()),
-            job => job?,
-        };
-        match job.run() {
-            Ok(done) => log.install_compacted(done).map(drop),
-            Err(error) => Err(disk(error.source)),
-        }
     }
 
     /// Packs up to four adjacent segments, and drops a quarter of their records.

@@ -119,16 +119,11 @@ fn the_records_of_a_topic_are_contiguous_and_a_shared_one_is_stored_once() {
 }
 
 #[test]
-fn compacted_and_packed_segments_are_packed_again_down_to_nothing() {
+fn a_packed_segment_is_packed_again_down_to_nothing() {
     let storage = SimStorage::new(1);
     let mut log = filled(&storage);
-    let first = log.segments()[0].id;
-    let job = log.compact_job(first, [], |row| row.place.record > 0);
-    log.install_compacted(job.unwrap().run().unwrap()).unwrap();
     pack(&mut log, keep(live())).unwrap();
     expect_live(&log);
-    let refused = log.compact_job(first, [], |_| true).map(drop);
-    assert!(matches!(refused, Err(LogError::Outdated(_))));
     pack(&mut log, keep([place(30, 1)])).unwrap();
     expect_record(&log.reader(), place(30, 1), BYTES);
     assert_eq!(log.stats().log_bytes, PACKED_FILE_BYTES + 4096);

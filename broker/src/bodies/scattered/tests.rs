@@ -228,8 +228,10 @@ fn reads_follow_a_compacted_record_and_miss_a_removed_one() {
         let work = log.snapshot_job(log.applied(), Vec::new(), Vec::new());
         log.install_snapshot(work.unwrap().run().unwrap()).unwrap();
     }
-    let work = log.compact_job(log.segments()[0].id, [], |row| row.base == kept);
-    log.install_compacted(work.unwrap().run().unwrap()).unwrap();
+    let mut live = millpond_wal::Kept::default();
+    live.offsets.entry(TOPIC.0).or_default().push(kept..kept + 1);
+    let work = log.pack_job(log.segments()[0].id, 1, live, u64::MAX);
+    log.install_packed(work.unwrap().run().unwrap()).unwrap();
     store.check(&[one(kept + 2), one(kept + 200)]).unwrap();
     assert_eq!(store.check(&[one(2)]), Err(BodyError::Gone(Offset(2))));
 }

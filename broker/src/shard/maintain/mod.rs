@@ -34,7 +34,7 @@ use millpond_queue::{OffsetRun, RecordId, SnapshotDelta};
 use millpond_wal::snapshot::SnapshotError;
 use millpond_wal::storage::{Storage, is_full};
 use millpond_wal::{
-    ChunkId, CompactDone, CompactJob, DurableIndexJob, JobError, LogError, Pace, SealDone, SealJob,
+    ChunkId, DurableIndexJob, JobError, LogError, Pace, PackDone, PackJob, SealDone, SealJob,
     SegmentId, SegmentInfo, SnapshotDone, SnapshotJob, SpareDone, SpareJob, UnlinkDone, UnlinkJob,
 };
 
@@ -97,8 +97,8 @@ pub enum WorkItem<S: Storage> {
     Snapshot(SnapshotJob<S>),
     Seal(SealJob<S>),
     Spare(SpareJob<S>),
-    /// Compacts or packs segments, so that only their live data remains.
-    Clean(CompactJob<S>),
+    /// Packs segments, so that only their live data remains.
+    Clean(PackJob<S>),
     Unlink(UnlinkJob<S>),
     DurableIndex(DurableIndexJob<S>),
 }
@@ -108,7 +108,7 @@ pub enum WorkResult<S: Storage> {
     Snapshot(Result<SnapshotDone, SnapshotError>),
     Seal(Result<SealDone<S>, JobError>),
     Spare(Result<SpareDone, JobError>),
-    Clean(Result<CompactDone<S>, JobError>),
+    Clean(Result<PackDone<S>, JobError>),
     Unlink(UnlinkDone),
     DurableIndex(Result<(), JobError>),
 }
@@ -152,8 +152,7 @@ pub(super) struct Maintenance {
     /// The earliest time to retry after sealing has failed.
     next_seal_us: u64,
     spare_running: bool,
-    compaction_running: bool,
-    /// The plan of the running compaction, if it packs.
+    /// The plan of the running compaction.
     packing: Option<Packing>,
     /// When the pause after the last packing ends.
     next_packing_us: u64,
@@ -543,7 +542,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         state.snapshot_running && state.pending_snapshot.is_none()
             || state.seal_running
             || state.spare_running
-            || state.compaction_running
+            || state.packing.is_some()
             || state.unlink_since_us.is_some()
             || state.index_write == IndexWrite::Running
     }

@@ -7,21 +7,19 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use millpond_protocol::{LogIndex, Offset, TopicId};
-use millpond_queue::{Level, PUBLISH_FIXED_BYTES, Queue, Record};
+use millpond_queue::{PUBLISH_FIXED_BYTES, Queue, Record};
 use millpond_wal::storage::Storage;
 use millpond_wal::{
-    CompactDone, Contents, IndexRange, JobError, Kept, LogError, PACKED_RECORD_BYTES, PackJob,
-    PackOutcome, Row, SegmentId, SegmentInfo, Stage,
+    JobError, Kept, LogError, PACKED_RECORD_BYTES, PackDone, PackJob, PackOutcome, SegmentId,
+    SegmentInfo, Stage,
 };
 
-use super::space::{Live, offsets_in, shrunk_bytes_max};
+use super::space::{Live, shrunk_bytes_max};
 use super::{Bodies, RECLAIM_RUNS_MAX, SCAN_INTERVAL_US, WorkItem};
 use crate::host::clock::Clock;
 use crate::shard::io::Outbox;
 use crate::shard::{Fatal, Shard, tables};
 
-/// Below feature level 3, a segment is compacted once, when at most this percentage of its messages is live.
-const COMPACT_LIVE_PERCENT: u64 = 25;
 /// The assumed size of a record that holds a failure history, with its share of the index.
 const FAILURE_RECORD_BYTES: u64 = 256;
 
@@ -44,8 +42,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) -> Result<(), Fatal> {
         let clock_us = self.timestamper.clock().boottime_us();
-        // A member must be able to go back to the previous release until the cluster is upgraded.
-        let may_pack = self.queue.has_level(Level::Causes);
         let mut dead = Vec::new();
         let mut shrinkable = Vec::new();
         if scanned.first().map(|it| it.id) == all.first().map(|it| it.id) {
@@ -69,14 +65,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             let live = measure(&self.queue, segment);
             let may_halve = self.maintenance.space.observe(segment, live, clock_us);
-            let is_candidate = match may_pack {
-                _ if live.count() == 0 => true,
-                true => may_halve,
-                false => {
-                    let percent = live.bodies * 100 / offsets_in(segment).max(1);
-                    segment.contents == Contents::Whole && percent <= COMPACT_LIVE_PERCENT
-                }
-            };
+            let is_candidate = live.count() == 0 || may_halve;
             // A candidate waits for a later scan while any of its dead messages is not yet marked
             // as reclaimed. That also avoids rewriting a segment that consumers are still working
             // through.
@@ -107,12 +96,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "removed segments that are no longer needed"
             );
         }
-        if self.maintenance.compaction_running || clock_us < self.maintenance.next_packing_us {
+        if self.maintenance.packing.is_some() || clock_us < self.maintenance.next_packing_us {
             return Ok(());
-        }
-        if !may_pack {
-            let oldest = shrinkable.first();
-            return oldest.map_or(Ok(()), |(segment, _)| self.plan_compaction(segment, out));
         }
         // The segment with the least live data goes first, because its copy may be all that fits on the disk.
         if let Some((segment, live)) = shrinkable.into_iter().min_by_key(|(_, live)| live.bytes()) {
@@ -136,7 +121,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Result<(), Fatal> {
         let bytes_max = live.map_or(u64::MAX, |_| shrunk_bytes_max(sources[0].bytes));
         let work = self.prepare_packing(sources, live, bytes_max)?;
-        out.jobs.push(WorkItem::Clean(work.into()));
+        out.jobs.push(WorkItem::Clean(work));
         Ok(())
     }
 
@@ -163,7 +148,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         tables::check(&self.queue)?;
         let head = &sources[0];
         let work = self.log.pack_job(head.id, sources.len(), kept, bytes_max)?;
-        self.maintenance.compaction_running = true;
         self.maintenance.packing = Some(Packing {
             sources: sources.iter().map(|source| source.id).collect(),
             live,
@@ -172,41 +156,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(work)
     }
 
-    /// Installs the result of a work item that has compacted or packed segments.
-    pub(super) fn cleaned(&mut self, done: Result<CompactDone<S>, JobError>) -> Result<(), Fatal> {
-        let maintenance = &mut self.maintenance;
-        maintenance.compaction_running = false;
-        let packing = maintenance.packing.take();
-        let done = maintenance.unless_full(done, "a segment could not be compacted")?;
-        let corrupt = match (packing, done) {
-            (Some(packing), done) => self.packed(&packing, done)?,
-            (None, Some(done)) => {
-                let corrupt = done.corrupt_entries();
-                maintenance.space.compacted_bytes += done.written_bytes();
-                super::ignore_obsolete(self.log.install_compacted(done))?;
-                corrupt
-            }
-            (None, None) => None,
-        };
-        if let Some(range) = corrupt {
-            tracing::warn!(%range, "a segment is corrupt and cannot be compacted");
-        }
-        Ok(())
-    }
-
-    /// Installs the result of a packing work item, and schedules the search for the next one. Returns any corrupt entries.
-    fn packed(
-        &mut self,
-        packing: &Packing,
-        done: Option<CompactDone<S>>,
-    ) -> Result<Option<IndexRange>, Fatal> {
+    /// Installs the result of a packing work item, and schedules the search for the next one.
+    pub(super) fn cleaned(&mut self, done: Result<PackDone<S>, JobError>) -> Result<(), Fatal> {
+        let done = self.maintenance.unless_full(done, "a segment could not be compacted")?;
+        let packing = self.maintenance.packing.take().expect("its work item was planned");
         let clock_us = self.timestamper.clock().boottime_us();
         let is_urgent = self.needs_space_urgently();
         let maintenance = &mut self.maintenance;
-        let Some(done) = done.and_then(CompactDone::into_packed) else {
+        let Some(done) = done else {
             maintenance.next_packing_us = clock_us + SCAN_INTERVAL_US;
             (maintenance.erasure).note_packed(None, maintenance.next_packing_us);
-            return Ok(None);
+            return Ok(());
         };
         // Leave the disk and the maintenance thread to other work for as long as the work item took.
         let took_us = clock_us.saturating_sub(packing.since_us);
@@ -219,15 +179,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         (maintenance.erasure).note_packed(outcome, maintenance.next_packing_us);
         let Some(outcome) = outcome else {
-            return Ok(None);
+            return Ok(());
         };
-        let corrupt = match outcome {
-            PackOutcome::Corrupt(_, range) => Some(range),
-            _ => None,
-        };
-        let space = &mut maintenance.space;
-        space.note_packed(&packing.sources, packing.live, outcome, clock_us);
-        Ok(corrupt)
+        if let PackOutcome::Corrupt(_, range) = outcome {
+            tracing::warn!(%range, "a segment is corrupt and cannot be compacted");
+        }
+        maintenance.space.note_packed(&packing.sources, packing.live, outcome, clock_us);
+        Ok(())
     }
 
     /// Returns whether a lost segment can be removed: none of the messages that it may have held is
@@ -280,31 +238,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         }
         has_unmarked
-    }
-
-    /// Plans a compaction into the format that members of earlier releases can open.
-    fn plan_compaction(&mut self, segment: &SegmentInfo, out: &mut Outbox<S>) -> Result<(), Fatal> {
-        let queue = &self.queue;
-        let is_row_live = |row: &Row| {
-            let end = Offset(row.base + u64::from(row.count));
-            !queue.is_reclaimed(TopicId(row.topic), Offset(row.base), end)
-        };
-        let kept = pinned_records(queue, segment);
-        let planned = self.log.compact_job(segment.id, kept, is_row_live);
-        tables::check(queue)?;
-        match planned {
-            Ok(work) => {
-                self.maintenance.compaction_running = true;
-                out.jobs.push(WorkItem::Clean(work));
-                Ok(())
-            }
-            // Keep a segment that cannot be read, rather than discarding data.
-            Err(LogError::Read(error)) => {
-                tracing::warn!(%error, "a segment is corrupt and cannot be compacted");
-                Ok(())
-            }
-            Err(error) => Err(error.into()),
-        }
     }
 }
 

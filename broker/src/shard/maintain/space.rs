@@ -281,7 +281,7 @@ pub(super) fn shrunk_bytes_max(bytes: u64) -> u64 {
 }
 
 /// Returns the number of offsets within a segment's spans. A compacted segment lacks some of them.
-pub(super) fn offsets_in(segment: &SegmentInfo) -> u64 {
+fn offsets_in(segment: &SegmentInfo) -> u64 {
     let spans = segment.topics.iter();
     spans.map(|span| span.end_offset - span.first_offset).sum()
 }

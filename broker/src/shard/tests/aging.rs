@@ -1,7 +1,7 @@
 //! Tests that disk space follows the live bytes, and that nothing grows with the age of a broker.
 
 use millpond_protocol::message_id::MessageId;
-use millpond_queue::{LeaseKind, Level, Report, Settlement};
+use millpond_queue::{LeaseKind, Report, Settlement};
 
 use super::*;
 use crate::bodies::read_log;
@@ -146,12 +146,11 @@ impl Rig {
         }
     }
 
-    fn restart_at(&mut self, level: Level) -> Recovered {
+    fn restart_and_report(&mut self) -> Recovered {
         self.storage.restart_process();
         let storage = self.storage.clone();
         let clock = self.clock.clone();
-        let table_bytes = millpond_queue::Options::default().retry_bytes_max;
-        let opened = Shard::open_at(storage, clock, None, options(0), table_bytes, level.number());
+        let opened = Shard::open(storage, clock, None, options(0));
         let recovered;
         (self.shard, recovered) = opened.unwrap();
         recovered
@@ -244,7 +243,7 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
     let mut appended = 0;
     let mut compacted = 0;
     for day in 0..364 {
-        let recovered = rig.restart_at(Level::NEWEST);
+        let recovered = rig.restart_and_report();
         for (topic, bytes) in [("invoices", 10_000), ("mail", JOB_BYTES), ("orders", 60_000)] {
             let mut worker = rig.worker(topic);
             rig.run_job(&mut worker, bytes, ACK);
@@ -288,12 +287,10 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
 }
 
 #[test]
-fn jobs_that_level_2_keeps_padded_take_600_bytes_each_after_the_upgrade() {
+fn finished_jobs_take_600_bytes_each_once_they_are_packed() {
     const JOBS: u64 = 300;
     let topics = ["a", "b", "c"];
     let mut rig = Rig::new();
-    rig.storage = SimStorage::new(2);
-    rig.restart_at(Level::Accounting);
     let mut workers = topics.map(|topic| {
         rig.create_retained(topic, 7 * DAY_MS);
         rig.worker(topic)
@@ -306,10 +303,6 @@ fn jobs_that_level_2_keeps_padded_take_600_bytes_each_after_the_upgrade() {
     }
     rig.cover();
     let jobs = JOBS * topics.len() as u64;
-    assert!(rig.covered_bytes() > 8_000 * jobs);
-    assert_eq!(rig.shard.log_space().compacted_bytes, 0);
-
-    rig.restart_at(Level::NEWEST);
     rig.catch_up();
     let bytes = rig.covered_bytes();
     let space = rig.shard.log_space();

@@ -124,7 +124,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         }
         // 2. Find the segment for the next one.
-        if self.maintenance.compaction_running || clock_us < self.maintenance.next_packing_us {
+        if self.maintenance.packing.is_some() || clock_us < self.maintenance.next_packing_us {
             return Ok(Step::After(POLL_US));
         }
         let all = self.log.segments();
@@ -157,7 +157,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let rows_max = (self.table_bytes / TABLE_BYTES_PER_ROW).max(ROWS_MIN);
         let mut packing = self.prepare_packing(std::slice::from_ref(segment), None, bytes_max)?;
         packing.erase_with(blanker.clone(), rows_max);
-        out.jobs.push(crate::shard::WorkItem::Clean(packing.into()));
+        out.jobs.push(crate::shard::WorkItem::Clean(packing));
         segments.work =
             Some(Work { file, last: segment.last, blanker, outcome: None, gone: BTreeSet::new() });
         Ok(Step::After(POLL_US))

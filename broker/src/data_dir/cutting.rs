@@ -33,7 +33,6 @@ use crate::shard::recovery::cut::{MessageSink, Tail, read_tail};
 use crate::shard::recovery::undo::{Undo, no_step};
 use crate::shard::time::clock_steps::ClockStep;
 use crate::start_error::StartError;
-use crate::status::cluster_state::LEVEL_MAX;
 
 /// The first record that a cut removes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -258,7 +257,7 @@ impl Directory {
         );
         let (mut shard, _) = opened.map_err(io::Error::other)?;
         let left = shard.skip_tail(&cut.tail).and_then(|()| {
-            if cut.is_member { shard.mark_recovered(LEVEL_MAX) } else { shard.mark_restored() }
+            if cut.is_member { shard.mark_recovered() } else { shard.mark_restored() }
         });
         let closed = left.and_then(|()| shard.shut_down(&mut Outbox::default()));
         closed.map(drop).map_err(io::Error::other)

@@ -35,8 +35,8 @@ const SIGNED_INLINE_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct Endpoint {
     pub settings: PushSubscription,
-    /// `None` below feature level 3.
-    pub causes_since: Option<Timestamp>,
+    /// The time from which messages have a hash in their `webhook-id`.
+    pub causes_since: Timestamp,
     shared: Arc<Shared>,
     destination: Destination,
     signer: Arc<Signer>,

@@ -90,13 +90,12 @@ pub(super) fn may_open_breaker(
     verdict: &Verdict,
     excuse: Option<Excuse>,
     rules: &SubscriptionRules,
-    can_excuse: bool,
     failures_in_a_row: u32,
 ) -> bool {
     if !matches!(verdict.settlement, Settlement::Nack { .. }) {
         return excuse == Some(Excuse::Outage);
     }
-    let is_left_to_controller = can_excuse && codes(rules) == PUSH_BREAKER_CODES;
+    let is_left_to_controller = codes(rules) == PUSH_BREAKER_CODES;
     // With fair sharing, each key has its own count.
     let is_reached = |after| rules.is_fair() || failures_in_a_row >= after;
     excuse == Some(Excuse::Outage)
@@ -159,11 +158,10 @@ mod tests {
     #[test]
     fn only_an_outage_a_chosen_code_or_enough_failures_may_open_the_breaker() {
         let default = SubscriptionRules::new().breaker_codes(PUSH_BREAKER_CODES);
-        assert!(may_open_breaker(&verdict(503), Some(Excuse::Outage), &default, true, 1));
-        assert!(!may_open_breaker(&verdict(503), None, &default, true, 1));
-        assert!(may_open_breaker(&verdict(503), None, &default, false, 1));
+        assert!(may_open_breaker(&verdict(503), Some(Excuse::Outage), &default, 1));
+        assert!(!may_open_breaker(&verdict(503), None, &default, 1));
         let may_open = |rules: &SubscriptionRules, status, count| {
-            may_open_breaker(&verdict(status), None, rules, true, count)
+            may_open_breaker(&verdict(status), None, rules, count)
         };
         let rules = SubscriptionRules::new().breaker_codes([503]);
         assert!(may_open(&rules, 503, 1) && !may_open(&rules, 500, 1_000));

@@ -312,10 +312,8 @@ impl Pusher {
             PushResult::Ack => 0,
             _ => self.failures_in_a_row.saturating_add(1),
         };
-        let can_excuse = endpoint.causes_since.is_some();
-        let excuse = excuses::choose(&verdict, decision, rules).filter(|_| can_excuse);
-        let may_open =
-            excuses::may_open_breaker(&verdict, excuse, rules, can_excuse, self.failures_in_a_row);
+        let excuse = excuses::choose(&verdict, decision, rules);
+        let may_open = excuses::may_open_breaker(&verdict, excuse, rules, self.failures_in_a_row);
         self.awaits_breaker |= may_open;
         self.settler.push(lease, excuses::settlement(verdict, excuse, decision));
 
@@ -400,9 +398,7 @@ impl Pusher {
 
     /// Returns whether keys are paced on their own. A key's hold is in broker time, so that must be real time.
     fn has_tenants(&self, endpoint: &Endpoint) -> bool {
-        endpoint.settings.rules.is_fair()
-            && endpoint.causes_since.is_some()
-            && !self.source.context().has_manual_clock
+        endpoint.settings.rules.is_fair() && !self.source.context().has_manual_clock
     }
 
     fn connections_in_use(&self) -> usize {

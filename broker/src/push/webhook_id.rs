@@ -14,15 +14,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::service::consuming::take::TakenMessage;
 
-pub(super) fn of(
-    message: &TakenMessage,
-    subscription: &str,
-    causes_since: Option<Timestamp>,
-) -> String {
+pub(super) fn of(message: &TakenMessage, subscription: &str, causes_since: Timestamp) -> String {
     let id = message.id;
     let rerun_of = message.flags.rerun_of;
     let letter = message.source.as_ref().map(|_| message.offset.0 + 1);
-    if rerun_of.is_none() && causes_since.is_none_or(|since| message.published_at < since) {
+    if rerun_of.is_none() && message.published_at < causes_since {
         return format!("{id}_{subscription}");
     }
     let parts = [message.published_at.0, letter.unwrap_or(0), rerun_of.map_or(0, |at| at.0)];
@@ -57,7 +53,7 @@ mod tests {
             group: None,
         };
         change(&mut message);
-        of(&message, "billing", Some(Timestamp(100)))
+        of(&message, "billing", Timestamp(100))
     }
 
     #[test]

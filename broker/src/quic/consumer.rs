@@ -28,7 +28,6 @@ use crate::bodies::readahead::ReadAhead;
 use crate::resources::memory::Class;
 use crate::runner::mailbox::Mailbox;
 use crate::service::consuming::consume;
-use crate::service::consuming::unreadable::can_set_aside;
 use crate::service::{Context, Registration};
 use crate::shard::io::{DeliveryRun, Input, Output, StreamId};
 
@@ -262,8 +261,7 @@ impl DeliveryWriter<'_> {
     /// Handles the next `count` messages, which the disk cannot read. A queue sets them aside. A stream must not skip
     /// them, and waits.
     async fn on_read_error(&mut self, count: u32) -> Result<(), StreamError> {
-        self.awaits_disk =
-            self.mode == SubscriptionMode::Stream || !can_set_aside(self.context).await;
+        self.awaits_disk = self.mode == SubscriptionMode::Stream;
         let Some(run) = self.pending.front_mut().filter(|_| !self.awaits_disk) else {
             return Ok(());
         };

@@ -27,7 +27,7 @@ impl BrokerBuilder {
 
     /// Founds a new cluster on the data directory of a member whose cluster has lost its majority for good. The other
     /// members cannot rejoin with their data. The log gets a new store ID, so old receipts are refused, consumers get
-    /// new sessions, and backups need a new prefix. Messages keep their IDs, for which the feature level is raised to 4.
+    /// new sessions, and backups need a new prefix. Messages keep their IDs.
     ///
     /// Acknowledged writes that this member had not received are lost, and writes that were never acknowledged may
     /// take effect.

@@ -16,7 +16,6 @@ use millpond_protocol::call::{
     BACKUP_READ_BYTES_MAX, BackupBytes, BackupPart, BackupPlan, BeginBackup, ReadBackup,
 };
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::Level;
 use millpond_wal::storage::{DirStorage, is_out_of_descriptors};
 use millpond_wal::{Capture, LogIndex};
 use parking_lot::Mutex;
@@ -36,8 +35,8 @@ use crate::security::{KEY_FILES, tls};
 use crate::shard::admin::command::{Command, Kind, Task};
 use crate::status::cluster_state::Serving;
 
-/// Ends the description of a capture that no release without compression can open. Other backups stay plain, because
-/// a rollback or a member of the older release may need them. A description's readers ignore the bytes after its manifest.
+/// Ends the description of a capture whose pieces may be compressed. A broker below feature level 4 has left it out. A
+/// description's readers ignore the bytes after its manifest.
 pub(crate) const ALLOWS_COMPRESSION: &[u8] = b"\0compression allowed";
 
 /// The most captures at a time. A new one ends the one that has been unused for longest.
@@ -166,10 +165,6 @@ async fn try_capture(
     serving: Option<Serving>,
 ) -> Result<BackupPlan, ReadFailure> {
     let stopped = || WireError::new(ErrorCode::Recovering, "the broker is shutting down");
-    // The level never falls, so the capture has at least this one.
-    let level = context.shard.inspect(|shard| shard.queue().level()).await;
-    let level = level.map_err(|_| stopped())?;
-    let suffix = if level >= Level::Tasks.number() { ALLOWS_COMPRESSION } else { &[] };
     let (reply, response) = oneshot::channel();
     let sent = context.shard.control(ControlMessage::Capture(reply)).await;
     sent.map_err(|_| stopped())?;
@@ -178,7 +173,7 @@ async fn try_capture(
     let previous_index = call.previous_index;
     let (capture, mut plan) = on_disk(move || {
         let capture = capturing.run()?;
-        let plan = plan_of(&capture, LogIndex(previous_index), time, suffix);
+        let plan = plan_of(&capture, LogIndex(previous_index), time);
         Ok((capture, plan))
     })
     .await?;
@@ -200,7 +195,7 @@ async fn try_capture(
         indexes.map(|index| shard.queue().identity_at(index).map(|identity| identity.0))
     });
     let [identity, previous_identity] = identities.await.map_err(|_| stopped())?;
-    plan.identity = identity.filter(|_| level >= Level::Holds.number());
+    plan.identity = identity;
     plan.previous_identity = previous_identity;
 
     let captures = &context.captures;
@@ -220,12 +215,11 @@ async fn try_capture(
     Ok(plan)
 }
 
-/// Describes a capture. It reads from the disk. `suffix` ends the description.
+/// Describes a capture. It reads from the disk.
 pub(crate) fn plan_of(
     capture: &Capture<DirStorage>,
     previous: LogIndex,
     time: Timestamp,
-    suffix: &[u8],
 ) -> BackupPlan {
     let parts = capture.parts().iter().map(|part| BackupPart {
         file: part.file.clone(),
@@ -240,7 +234,7 @@ pub(crate) fn plan_of(
         time,
         fingerprint: capture.fingerprint(capture.index()),
         previous_fingerprint: capture.fingerprint(previous),
-        description: [&capture.description(), suffix].concat().into(),
+        description: [&capture.description(), ALLOWS_COMPRESSION].concat().into(),
         parts: parts.collect(),
         losses: capture.losses().iter().map(ToString::to_string).collect(),
         ..BackupPlan::default()

@@ -10,7 +10,6 @@ pub mod existence;
 pub mod losses;
 pub mod period;
 pub mod position;
-pub mod rates;
 pub mod replay;
 pub mod selected;
 pub mod settings;

@@ -124,7 +124,7 @@ pub(super) fn found(
     check_intact(&data, origin, &storage)?;
 
     if let Some(old) = &old {
-        recovering::leave_history(config, &storage, old, config.cluster.level_max)?;
+        recovering::leave_history(config, &storage, old)?;
     }
 
     // 2. Create the authority for clients now, so that they can be given it before the first start.

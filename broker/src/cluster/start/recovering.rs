@@ -25,7 +25,6 @@ pub(super) fn leave_history(
     config: &Config,
     storage: &Store,
     old: &MemberState,
-    level_max: u32,
 ) -> Result<(), StartError> {
     let data = &config.data;
     let anchor = load_anchor(data).map_err(|e| StartError::io("read", data, e))?;
@@ -35,7 +34,7 @@ pub(super) fn leave_history(
         .map_err(|e| StartError::shard(data, e))?;
     let leave = move || {
         former::remember(data, old)?;
-        shard.mark_recovered(level_max).map_err(io::Error::other)?;
+        shard.mark_recovered().map_err(io::Error::other)?;
         let closed = shard.shut_down(&mut Outbox::default());
         closed.map_err(io::Error::other)?;
         replace(&recovery_marker(data), &[], Readers::Everyone)?;

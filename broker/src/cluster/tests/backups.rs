@@ -17,7 +17,7 @@ use super::world::{EVENTUALLY, World, until};
 use super::{MS, SECOND};
 use crate::backup::{Location, Moment, Repository, Source, Trust, Uploader, Verifier};
 use crate::runner::thread::{ControlMessage, ShardHandle};
-use crate::service::backup::{ALLOWS_COMPRESSION, plan_of};
+use crate::service::backup::plan_of;
 use crate::shard::member::EntryId;
 
 /// The backups of one cluster.
@@ -79,7 +79,7 @@ impl Source for MemberLog {
         self.shard.control(ControlMessage::Capture(reply)).await.unwrap();
         let (job, time) = response.await.unwrap();
         let capture = job.unwrap().run().unwrap();
-        let plan = plan_of(&capture, LogIndex(call.previous_index), time, ALLOWS_COMPRESSION);
+        let plan = plan_of(&capture, LogIndex(call.previous_index), time);
         self.capture.replace(Some(capture));
         Ok(plan)
     }

@@ -25,7 +25,6 @@ pub(super) struct Reading {
     pub activity: Activity,
     /// Whether anything but its own limits and order keeps it from delivering.
     pub is_blocked: bool,
-    pub has_ledger: bool,
     /// `None` unless it is a queue of tasks. It has at least those with a problem.
     pub tasks: Option<Vec<TaskStatus>>,
 }
@@ -62,7 +61,7 @@ impl Row {
             let mostly_failing = streaks.mostly_failing(id, now).filter(|_| tasks.is_none());
             (streaks.lasting(id), mostly_failing, streaks.deaths(id))
         };
-        let rates = symptoms.flows.lock().rates(id).filter(|_| reading.has_ledger);
+        let rates = symptoms.flows.lock().rates(id);
         let mut row = Self {
             waits: match reading.view.backlog {
                 0 => Waits::new(),

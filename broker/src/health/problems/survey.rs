@@ -84,7 +84,6 @@ fn read_slice(
         let tasks = queue.has_tasks(id).then(|| queue.task_statuses(id, task_view, now));
         readings.extend(queue.activity(id, now).map(|activity| Reading {
             is_blocked: queue.is_blocked(&view, now),
-            has_ledger: queue.ledger(id).is_some(),
             view,
             activity,
             tasks,

@@ -6,4 +6,3 @@ pub mod dead_letter;
 pub(crate) mod handover;
 pub(crate) mod sorter;
 pub mod take;
-pub(crate) mod unreadable;

@@ -19,14 +19,14 @@ mod notices;
 mod unit;
 mod wish;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use millpond_api::json::{DeclarationResult, Notice, NoticeKind};
 use millpond_protocol::call::CreateSchedule;
 use millpond_protocol::{ErrorClass, ErrorCode, WireError};
-use millpond_queue::{Level, Registration};
+use millpond_queue::Registration;
 
 pub(super) use self::contests::Contests;
 use self::contests::REPEAT_MS;
@@ -67,8 +67,6 @@ struct Run<'a> {
     declarer: Declarer,
     /// For each of the worker's queues of tasks, its ID there, or why its tasks are refused.
     registrations: HashMap<Name, Result<String, WireError>>,
-    /// `None` from `Level::Tasks` on. Below it, the queues whose tasks have limits, which nothing applies.
-    unlimited_queues: Option<HashSet<Name>>,
 }
 
 /// Merges an application's declaration. Cancel-safe.
@@ -81,20 +79,8 @@ pub(crate) async fn run(
 ) -> Result<DeclarationResult, WireError> {
     // A member that has lost its leadership must not judge by its own state.
     admin::run(context, caller, Ping {}).await?;
-    let facts =
-        context.shard.inspect(|shard| (shard.queue().has_level(Level::Tasks), shard.store_id()));
-    let (has_level, store_id) = facts.await.map_err(|_| stopped())?;
-    let rounded: Wishes;
-    let mut wishes = &declaration.wishes;
-    if !has_level {
-        // A rate that the broker has rounded would look like an operator's.
-        let round = |(name, wish): &(Name, Result<Wish, WireError>)| {
-            let wish = wish.as_ref().map_err(Clone::clone);
-            (name.clone(), wish.and_then(|wish| wish.with_hourly_rates(name)))
-        };
-        rounded = wishes.iter().map(round).collect();
-        wishes = &rounded;
-    }
+    let store_id = context.shard.inspect(|shard| shard.store_id()).await.map_err(|_| stopped())?;
+    let wishes = &declaration.wishes;
     let subscriptions = wishes.iter().filter_map(|(name, _)| match name {
         Name::Subscription { topic, name } if caller.sees(Some(topic)) => {
             Some(format!("{topic}/{name}"))
@@ -106,16 +92,11 @@ pub(crate) async fn run(
         None => WorkerTasks::default(),
     };
     let declarer = Declarer { subscriptions: subscriptions.collect(), tasks, is_repeat };
-    let unlimited_queues = (!has_level).then(|| {
-        let queues = worker.iter().flat_map(|_| &declaration.queues);
-        let limited = queues.filter(|(_, queue)| queue.as_ref().is_ok_and(has_task_limits));
-        limited.map(|(name, _)| name.clone()).collect()
-    });
-    let registrations = match worker.filter(|_| has_level) {
+    let registrations = match worker {
         Some(worker) => register(context, caller, worker, declaration.queues.clone()).await?,
         None => HashMap::new(),
     };
-    let run = Run { context, caller, declarer, registrations, unlimited_queues };
+    let run = Run { context, caller, declarer, registrations };
     let (mut notices, complete) = run.declare_all(wishes).await;
     notices.extend(run.leftovers(wishes).await?);
     let store_id = hex::encode(store_id);
@@ -314,14 +295,6 @@ async fn tasks_of(
         tasks
     });
     found.await.map_err(|_| stopped())
-}
-
-fn has_task_limits(queue: &WorkerQueue) -> bool {
-    let Presence::Stated { statement, .. } = &queue.presence else {
-        return false;
-    };
-    let mut policies = statement.policies.values();
-    policies.any(|policy| policy.rate_per_day > Some(0) || policy.max_in_flight > Some(0))
 }
 
 /// Returns a notice for each declared value that is valid but may have been meant differently.

@@ -19,8 +19,6 @@ use crate::service::ask::stopped;
 use crate::shard::admin::declared::values::{self, Values};
 use crate::shard::admin::declared::{DeclaredPart, Observed, related};
 
-const TASK_ORDER: &str = "task_order";
-
 /// An object that exists, and the result of its merge.
 pub(super) struct Part<'a> {
     pub name: &'a Name,
@@ -138,9 +136,7 @@ impl Run<'_> {
         let changing = parts.iter().filter(|part| !part.merge.changes.is_empty());
         let attempt =
             Vec::from_iter(changing.map(|it| (it.name, &it.merge.changes, &it.seen.current)));
-        let has_level = self.unlimited_queues.is_none();
-        let attempt =
-            (!attempt.is_empty()).then(|| format!("{attempt:?} {obstacles:?} {has_level}"));
+        let attempt = (!attempt.is_empty()).then(|| format!("{attempt:?} {obstacles:?}"));
         let refusals = &self.context.contests;
         if self.declarer.is_repeat && attempt.as_ref().is_some_and(|it| refusals.was_refused(it)) {
             for part in parts {
@@ -154,7 +150,6 @@ impl Run<'_> {
             || parts.iter().any(|it| is_topic(it.name) && !it.merge.changes.is_empty());
         let mut causes = obstacles.to_vec();
         for part in parts.iter_mut() {
-            self.fit_level(part).await?;
             if let Some(setting) = self.find_faults(part).await? {
                 causes.push((part.name, format!("{setting} of the {}", part.name)));
             }
@@ -172,24 +167,6 @@ impl Run<'_> {
             refusals.note_refusal(&attempt);
         }
         Ok(true)
-    }
-
-    /// Leaves out what a cluster cannot do for tasks until it is upgraded, and the limits that would be wrong without that.
-    async fn fit_level(&self, part: &mut Part<'_>) -> Result<(), WireError> {
-        let Some(unlimited) = &self.unlimited_queues else {
-            return Ok(());
-        };
-        // Jobs start in the order of their sends meanwhile, which makes no other setting wrong.
-        let mut order = part.merge.changes.clone();
-        order.retain(|setting, _| setting == TASK_ORDER);
-        if let Some(reason) = self.objection(part, &order).await? {
-            part.merge.changes.remove(TASK_ORDER);
-            part.refused.insert(TASK_ORDER.to_owned(), reason);
-        }
-        if unlimited.contains(part.name) {
-            part.hold("the limits of its tasks (they need feature level 4)", related::is_limit);
-        }
-        Ok(())
     }
 
     /// Refuses the changes of a part that cannot be made. Returns one of them if the others must stay behind too.

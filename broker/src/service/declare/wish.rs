@@ -2,7 +2,6 @@
 
 use millpond_api::settings::{
     Change, Settings, Spelling, SubscriptionChange, TopicChange, TopicSettings, doubts, resolve,
-    round_rates,
 };
 use millpond_protocol::call::{
     CreateSchedule, ScheduleName, ScheduleSettings, UpdateSchedule, task_among,
@@ -76,15 +75,6 @@ impl Wish {
             }
         };
         Ok(Self { given, stated, whole, defaults })
-    }
-
-    /// Returns the wish that a cluster below `Level::Tasks` can fulfil.
-    pub(super) fn with_hourly_rates(&self, name: &Name) -> Result<Self, WireError> {
-        let mut given = self.given.clone();
-        if let Stated::Subscription(change) = &mut given {
-            round_rates(change);
-        }
-        Self::new(name, given)
     }
 
     /// Returns the command that creates a missing schedule. A schedule that is switched off is not needed.

@@ -8,9 +8,7 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::{
-    Applied, BulkActionPlan, BulkActionRate, Collection, EditRecord, Level, Queue, Record, Search,
-};
+use millpond_queue::{Applied, BulkActionPlan, BulkActionRate, EditRecord, Queue, Search};
 use millpond_wal::storage::Storage;
 
 use super::command::StepBulkAction;
@@ -120,45 +118,15 @@ pub(super) fn show_redrive(queue: &Queue, bulk_action: u64) -> Result<BulkAction
 
 pub(super) fn start<'a>(
     queue: &Queue,
-    bulk_action: &'a BulkEdit,
+    bulk_action: &BulkEdit,
     operator: &str,
     now: Timestamp,
 ) -> Planned<'a, BulkActionStatus> {
-    start_planned(queue, bulk_action, plan_bulk_action(queue, bulk_action.clone(), operator, now)?)
+    plan_bulk_action(queue, bulk_action.clone(), operator, now).map(start_planned)
 }
 
-pub(super) fn start_planned<'a>(
-    queue: &Queue,
-    bulk_action: &'a BulkEdit,
-    plan: BulkActionPlan,
-) -> Planned<'a, BulkActionStatus> {
-    if !queue.has_level(Level::Causes) {
-        if let Some(record) = legacy_redrive(bulk_action, &plan) {
-            return Ok(Plan::new(record, status));
-        }
-        if !plan.selection.offsets.is_empty() {
-            let text = "this bulk action needs feature level 3 to select by offset; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
-    }
-    Ok(Plan::new(EditRecord::StartBulkAction(plan).into(), status))
-}
-
-/// Returns the `Redrive` record for a plain redrive, which members of older releases can read.
-/// Below `Level::Causes`, it is the only record that can select by offset and report a total.
-fn legacy_redrive<'a>(bulk_action: &'a BulkEdit, plan: &BulkActionPlan) -> Option<Record<'a>> {
-    let slow_rate = bulk_action.rate_per_hour.or(bulk_action.rate_per_day);
-    let (Collection::DeadLetters { topic, .. }, None) = (&plan.collection, slow_rate) else {
-        return None;
-    };
-    Some(Record::Redrive {
-        topic: *topic,
-        source_topic: &bulk_action.topic,
-        subscription: bulk_action.subscription.as_deref()?,
-        filter: bulk_action.selection.to_dead_filter(bulk_action.limit)?,
-        rate_per_s: bulk_action.rate_per_s,
-        target: bulk_action.edit.action.redrive_target()?,
-    })
+pub(super) fn start_planned<'a>(plan: BulkActionPlan) -> Plan<'a, BulkActionStatus> {
+    Plan::new(EditRecord::StartBulkAction(plan).into(), status)
 }
 
 pub(super) fn step<'a>(
@@ -210,25 +178,9 @@ pub fn plan_bulk_action(
         let text = "messages run again by offset; for many, replay the subscription";
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
-    let rate = bulk_action_rate(queue, &bulk_action)?;
+    let rate = bulk_action_rate(&bulk_action)?;
     let slip = bulk_action.selection.filter.check_for_change();
     slip.map_err(|error| WireError::new(ErrorCode::Malformed, error.to_string()))?;
-    messages::check_loggable(queue, &bulk_action.selection.filter)?;
-    if bulk_action.selection.error_shape.is_some() && !queue.has_level(Level::Accounting) {
-        let text = "a bulk action that selects by the shape of an error needs feature level 2; upgrade every member, and run \
-                    `millpond cluster upgrade`";
-        return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-    }
-    if bulk_action.selection.failing_for_ms.is_some() && !queue.has_level(Level::Outages) {
-        let text = "selecting jobs by how long they have been failing needs feature level 5; upgrade every member, and run \
-                    `millpond cluster upgrade`";
-        return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-    }
-    if bulk_action.selection.tests_time() && !queue.has_level(Level::Outages) {
-        let text = "a bulk action that selects by time needs feature level 5; upgrade every member, and run \
-                    `millpond cluster upgrade`";
-        return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-    }
     let collection = messages::edited_by(
         queue,
         &bulk_action.topic,
@@ -258,9 +210,8 @@ pub fn plan_bulk_action(
     })
 }
 
-fn bulk_action_rate(queue: &Queue, bulk_action: &BulkEdit) -> Result<BulkActionRate, WireError> {
-    let per_day = bulk_action.rate_per_day.map(|rate| queue.storable_rate(rate));
-    let per_hour = match per_day.transpose()? {
+fn bulk_action_rate(bulk_action: &BulkEdit) -> Result<BulkActionRate, WireError> {
+    let per_hour = match bulk_action.rate_per_day {
         Some(rate) if !rate.is_multiple_of(24) && bulk_action.rate_per_s.is_none() => {
             return Ok(BulkActionRate::PerDay(rate));
         }
@@ -270,14 +221,7 @@ fn bulk_action_rate(queue: &Queue, bulk_action: &BulkEdit) -> Result<BulkActionR
     match (bulk_action.rate_per_s, per_hour) {
         (None, None) => Ok(BulkActionRate::Unlimited),
         (Some(rate), None) => Ok(BulkActionRate::PerSecond(rate)),
-        (None, Some(rate)) if queue.has_level(Level::Accounting) => {
-            Ok(BulkActionRate::PerHour(rate))
-        }
-        (None, Some(_)) => {
-            let text = "a rate that is not a whole number per second needs feature level 2; upgrade every member, and run \
-                        `millpond cluster upgrade`";
-            Err(WireError::new(ErrorCode::InvalidPolicy, text))
-        }
+        (None, Some(rate)) => Ok(BulkActionRate::PerHour(rate)),
         (Some(_), Some(_)) => {
             let text = "a bulk action has either a rate per second or a rate per hour; give only one of them";
             Err(WireError::new(ErrorCode::Malformed, text))

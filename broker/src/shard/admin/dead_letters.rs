@@ -37,7 +37,7 @@ pub fn page(queue: &Queue, list: &ListDeadLetters) -> Result<DeadPage, WireError
 
 pub(super) fn redrive<'a>(
     queue: &Queue,
-    bulk_action: &'a BulkEdit,
+    bulk_action: &BulkEdit,
     now: Timestamp,
 ) -> Planned<'a, BulkActionStatus> {
     // Protocol 1 allows a limit of 0, which other bulk actions refuse.
@@ -47,7 +47,7 @@ pub(super) fn redrive<'a>(
     if bulk_action.limit == Some(0) {
         plan.limit = Some(0);
     }
-    bulk_actions::start_planned(queue, bulk_action, plan)
+    Ok(bulk_actions::start_planned(plan))
 }
 
 /// Refuses a redrive, and its count, if its dead letters have nowhere to return to.

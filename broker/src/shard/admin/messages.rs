@@ -8,10 +8,9 @@ use millpond_protocol::call::{
     Edit, EditMessages, Edited, FinishedPurged, ListReady, MessageIdShown, MessageStatus,
     ReadMessages, ReadyList, ShowMessage, ShowMessageId,
 };
-use millpond_protocol::filter::Filter;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionMode, Timestamp, TopicId, WireError};
-use millpond_queue::{Applied, Change, Collection, Erasure, Level, Queue, Record};
+use millpond_queue::{Applied, Change, Collection, Erasure, Queue, Record};
 
 use super::properties::properties;
 use super::{Plan, Planned, dead_letters, purged, subscriptions, topics, unexpected};
@@ -211,16 +210,6 @@ pub fn collection(
         Some(SubscriptionMode::Queue) => Ok(Collection::Subscription(id)),
         _ => Err(not_a_queue()),
     }
-}
-
-/// Refuses a filter with quotes while the cluster may have older members, which could not read it
-/// from the log.
-pub(super) fn check_loggable(queue: &Queue, filter: &Filter) -> Result<(), WireError> {
-    if !filter.has_quotes() || queue.has_level(Level::Accounting) {
-        return Ok(());
-    }
-    let text = "a filter with quotes needs feature level 2; upgrade every member, and run `millpond cluster upgrade`";
-    Err(WireError::new(ErrorCode::InvalidPolicy, text))
 }
 
 fn not_a_queue() -> WireError {

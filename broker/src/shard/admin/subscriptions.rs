@@ -5,7 +5,6 @@ use millpond_api::settings::{
     Edit as SettingEdit, Spelling, SubscriptionChange, SubscriptionSettings, Value as SettingValue,
     resolve,
 };
-use millpond_parse::rate::format_per_day;
 use millpond_protocol::call::{BreakerStatus, TokenLimits};
 use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::rules::SubscriptionRules;
@@ -13,7 +12,7 @@ use millpond_protocol::scope::Action;
 use millpond_protocol::{
     ErrorCode, StartAt, SubscriptionId, SubscriptionMode, Timestamp, TopicId, WireError,
 };
-use millpond_queue::{Keep, Level, Queue, Record, Rules, StartPosition};
+use millpond_queue::{Keep, Queue, Record, Rules, StartPosition};
 use millpond_wal::storage::Storage;
 
 use super::command::{
@@ -21,7 +20,7 @@ use super::command::{
     UpdateSubscription,
 };
 use super::properties::{DefaultLink, Need, path, properties};
-use super::{Operator, Plan, Planned, declared, messages, push, topics};
+use super::{Operator, Plan, Planned, declared, push, topics};
 use crate::host::clock::Clock;
 use crate::outbound::push::Origins;
 use crate::shard::refusals::unknown_subscription;
@@ -148,7 +147,6 @@ pub(super) fn create<'a>(
         resolve(None, &create.change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     push::check_url(&create.change, origins)?;
     let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
-    warnings.extend(rounding_warning(queue, &resolved.settings.rules));
     warnings.extend(unclaimed_warning(queue.unclaimed_before(topic.id, start)));
     let SubscriptionSettings { config, rules } = resolved.settings;
     if create.start == StartAt::Earliest && config.mode == SubscriptionMode::Queue {
@@ -208,7 +206,6 @@ pub(super) fn update<'a>(
         resolve(Some(&current), change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     push::check_url(change, origins)?;
     let (patch, rules) = resolved.update(&at.topic, &at.subscription);
-    let rounding = rounding_warning(queue, &rules);
     let record = with_rules(queue, Record::SubscriptionUpdate { subscription, patch }, rules)?;
     let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
     let topic = at.topic.clone();
@@ -216,19 +213,7 @@ pub(super) fn update<'a>(
     let name = declared::Name::Subscription { topic, name };
     let declared = declared::report(queue, &name, queue.last_timestamp());
     warnings.extend(attempts_warning(&declared, change));
-    warnings.extend(rounding);
     Ok(then_show(record, at).warn(warnings))
-}
-
-/// Returns the warning for a rate that the cluster's feature level cannot store exactly.
-fn rounding_warning(queue: &Queue, rules: &SubscriptionRules) -> Option<String> {
-    let rounded = |rate| queue.storable_rate(rate).ok().filter(|it| *it != rate);
-    let rates = [rules.rate_per_day, rules.rate_per_key_per_day];
-    let rate = format_per_day(rates.into_iter().flatten().find_map(rounded)?);
-    Some(format!(
-        "the rate is rounded down to {rate}, because a rate per day needs feature level 4; run `millpond cluster upgrade`, \
-         and set it again"
-    ))
 }
 
 pub(super) fn pause<'a>(queue: &Queue, at: &Target) -> Planned<'a, SubscriptionDetails> {
@@ -241,33 +226,17 @@ pub(super) fn resume<'a>(queue: &Queue, at: &Target) -> Planned<'a, Subscription
     Ok(then_show(Record::SubscriptionResume { subscription }, at))
 }
 
-pub(super) fn seek<'a>(
-    queue: &Queue,
-    seek: &SeekSubscription,
-    now: Timestamp,
-) -> Planned<'a, SubscriptionDetails> {
+pub(super) fn seek<'a>(queue: &Queue, seek: &SeekSubscription) -> Planned<'a, SubscriptionDetails> {
     let subscription = id(queue, &seek.at)?;
     let to = position(seek.to)?;
-    if queue
-        .seek_would_drop_redriven(subscription, to)
-        .or_else(|| queue.seek_would_expire_redriven(subscription, to, now))
-        .is_some()
-    {
-        let text = "until the cluster is upgraded, this seek would lose redriven messages; run `millpond cluster upgrade` first";
-        return Err(WireError::new(ErrorCode::NotEmpty, text));
-    }
     Ok(then_show(Record::SubscriptionSeek { subscription, to }, &seek.at))
 }
 
 pub(super) fn rewind<'a>(
     queue: &Queue,
     rewind: &RewindSubscription,
-    now: Timestamp,
 ) -> Planned<'a, SubscriptionDetails> {
     let RewindSubscription { at, to, keep } = rewind.clone();
-    if keep != Keep::All && !queue.has_level(Level::Tasks) {
-        return seek(queue, &SeekSubscription { at, to }, now);
-    }
     let subscription = id(queue, &at)?;
     let to = position(to)?;
     if keep == Keep::All {
@@ -303,9 +272,6 @@ pub(super) fn with_rules<'a>(
     let rules = queue.loggable_subscription_rules(rules)?;
     if rules.is_empty() {
         return Ok(record);
-    }
-    if let Some(filter) = &rules.filter {
-        messages::check_loggable(queue, filter)?;
     }
     let record = record.with_rules(Rules::Subscription(rules));
     Ok(record.expect("the record configures a subscription"))

@@ -126,7 +126,8 @@ pub enum Input<K> {
         first: Offset,
         next: Offset,
     },
-    /// Ends leases whose bodies the disk cannot read, so that their messages are tried again later.
+    /// Ends leases whose bodies the disk cannot read, so that the other messages are delivered. The error may pass, so
+    /// these do not become dead letters. They are due again a few seconds later, with their attempts and in their order.
     SetAside {
         subscription: SubscriptionId,
         /// The session that holds them, with its delivery stream. `None` for a take.

@@ -1,7 +1,7 @@
 //! Generates the random identity that becomes part of the IDs of later messages. A new one is
 //! logged at each startup, by each new leader, and at an upgrade.
 
-use millpond_queue::{Identity, Level, Record};
+use millpond_queue::{Identity, Record};
 use millpond_wal::storage::Storage;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
@@ -15,10 +15,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.queue.level() < level {
             self.push(&Record::Level(level), Origin::Own);
         }
-        if level.max(self.queue.level()) >= Level::Tasks.number() {
-            let record = self.new_identity();
-            self.push(&record, Origin::Own);
-        }
+        let record = self.new_identity();
+        self.push(&record, Origin::Own);
     }
 
     /// Returns the record of a new identity. The time is mixed in, so that the identities of one

@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 
 use millpond_protocol::Timestamp;
-use millpond_queue::{DigestPosition, DigestRecord, Level, Record, RecordId};
+use millpond_queue::{DigestPosition, DigestRecord, Record, RecordId};
 use millpond_wal::storage::Storage;
 
 use crate::host::clock::Clock;
@@ -170,9 +170,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns the record of the next slice, if this member may log one and has logged none for `interval_us`.
     fn next_slice(&mut self, interval_us: u64) -> Option<Record<'static>> {
-        let may_log = self.serving_epoch().is_some()
-            && self.queue.has_level(Level::Causes)
-            && !self.admission.draining;
+        let may_log = self.serving_epoch().is_some() && !self.admission.draining;
         let now_us = self.timestamper.clock().boottime_us();
         let passes = self.passes().filter(|_| may_log)?;
         if now_us.saturating_sub(passes.logged_us) < interval_us.max(passes.pause_us) {

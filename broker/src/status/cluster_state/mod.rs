@@ -42,7 +42,7 @@ pub struct Routing {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Serving {
     pub store_id: [u8; 16],
-    /// The identity with which it began. `None` below feature level 4.
+    /// The identity with which it began. `None` only if it is read-only, on a log from before feature level 4.
     pub identity: Option<Identity>,
     pub recovery_epoch: u32,
     /// A moment before the first client of this period was served.

@@ -25,7 +25,7 @@ pub struct LiveTopic {
     pub settings: TopicSettings,
     pub subscriptions: BTreeMap<String, LiveSubscription>,
     pub schedules: BTreeMap<String, ScheduleSettings>,
-    /// The number of messages that no subscription has finished, unless the cluster's feature level is too low to count them.
+    /// The number of messages that no subscription has finished, if the broker reports it.
     pub unhandled: Option<u64>,
     /// The settings and schedules that an application's code declares.
     pub declared: Vec<DeclaredSetting>,

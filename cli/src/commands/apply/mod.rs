@@ -28,9 +28,9 @@ use self::prune::PruneArgs;
 use self::step::Step;
 use crate::admin::change;
 use crate::admin::confirm::{self, ConfirmArgs};
+use crate::admin::settings;
 use crate::admin::topic_file::live::{self, unless_deleted};
 use crate::admin::topic_file::read::TopicFile;
-use crate::admin::{rates, settings};
 use crate::connect;
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
@@ -57,7 +57,7 @@ pub struct ApplyArgs {
 
 pub async fn run(args: &ApplyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     // Until the handlers are installed, a signal ends a wait for standard input.
-    let mut file = TopicFile::load(&args.file)?;
+    let file = TopicFile::load(&args.file)?;
     for (line, text) in &file.warnings {
         output::warn(global.output, format!("{}:{line}: {text}", file.name));
     }
@@ -67,7 +67,6 @@ pub async fn run(args: &ApplyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     let applying = async {
         let client = connect::connect(global).await?;
-        rates::fit_file(&client, &mut file, global.output).await;
         let result = apply(args, &file, &client, global.output).await;
         client.close().await?;
         result

@@ -8,7 +8,7 @@ use millpond_client::{
 
 use super::search::find;
 use super::{FilterArgs, dry_run, named};
-use crate::admin::{bulk, rates};
+use crate::admin::bulk;
 use crate::args::{DryRunArgs, Kinds, WaitArgs};
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -35,7 +35,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
     let action = if args.to_topic { EditAction::RedriveToTopic } else { EditAction::Redrive };
     let mut job =
         args.selection.job(client, &args.topic, &args.subscription, action, format).await?;
-    if let Some(rate) = rates::fit(client, args.rate, format).await {
+    if let Some(rate) = args.rate {
         job = job.rate_per_day(rate);
     }
     // Check that every named offset exists before redriving any.
@@ -87,7 +87,7 @@ pub async fn cancel(
     bulk::print(&bulk::of_redrive(client, &view, known).await, format)
 }
 
-/// Starts the redrive, if possible by a plain request, which a cluster accepts at every feature level.
+/// Starts the redrive, if possible by a plain request, which the audit log names as a redrive.
 async fn start(client: &Client, job: &BulkEdit) -> Result<BulkActionStatus, Failure> {
     let plain = job.selection.to_dead_filter(job.limit);
     let (Some(filter), Some(name), None) = (plain, &job.subscription, job.rate_per_hour) else {

@@ -9,7 +9,7 @@ use super::postponed::{self, Postponed};
 use crate::admin::bulk::{self, Extent};
 use crate::admin::conditions::CONDITIONS;
 use crate::admin::confirm::ConfirmArgs;
-use crate::admin::{rates, replay};
+use crate::admin::replay;
 use crate::args::{DryRunArgs, Kinds, WaitArgs};
 use crate::failure::Failure;
 use crate::output::{self, Column, Format};
@@ -64,7 +64,7 @@ pub async fn run(
     if args.all {
         let mut job = BulkEdit::new(topic, subscription, edit, args.matching.selection(format)?);
         job.limit = args.limit;
-        if let Some(rate) = rates::fit(client, args.rate, format).await {
+        if let Some(rate) = args.rate {
             job = job.rate_per_day(rate);
         }
         if subscription.is_none() {

@@ -1,7 +1,7 @@
 //! `millpond subscription create` and `update`: the two commands that take settings.
 
 use millpond_api::json::{self, attempts_warning};
-use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings, round_rates};
+use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings};
 use millpond_client::{
     Client, ErrorCode, Request, Response, StartAt, SubscriptionDetails, SubscriptionMode,
 };
@@ -12,7 +12,7 @@ use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::settings::{self, SETTINGS, SettingsArgs};
 use crate::admin::topic_file::live;
-use crate::admin::{existence, position, rates, replay};
+use crate::admin::{existence, position, replay};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -45,11 +45,7 @@ pub struct UpdateArgs {
 
 pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Result<(), Failure> {
     let CreateArgs { topic, name, .. } = args;
-    let mut given = args.settings.change.clone();
-    if rates::need_rounding(client, &given.on_defaults().rules).await {
-        round_rates(&mut given);
-    }
-    let resolved = settings::resolve_new(&given)?;
+    let resolved = settings::resolve_new(&args.settings.change)?;
     let wanted = &resolved.settings;
     if let Some(conflict) = millpond_queue::rule_conflict(None, &wanted.rules) {
         return Err(Failure::Conflict(conflict.to_owned()));
@@ -107,9 +103,6 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     let mut given = args.settings.change.clone();
     if args.no_filter {
         given.clear(SubscriptionSettings::setting("filter").expect("the table has the filter"));
-    }
-    if rates::need_rounding(client, &given.on_defaults().rules).await {
-        round_rates(&mut given);
     }
     let current = client.subscription_details(topic, name).await?;
     let config = current.view.config;

@@ -174,25 +174,6 @@ pub fn doubts<S>(change: &Change<S>) -> &[(&'static str, String)] {
     &change.doubts
 }
 
-/// Rounds the rates of a change down to whole numbers per hour, apart from those that would become 0. Its
-/// warnings then name the new values.
-pub fn round_rates<S: Settings>(change: &mut Change<S>) {
-    for setting in S::TABLE.iter().filter(|it| it.kind == Kind::Rate) {
-        let value = change.edit(setting.name).and_then(Edit::value);
-        if let Some(per_day @ 24..) = value.and_then(Value::rate_per_day)
-            && !per_day.is_multiple_of(24)
-        {
-            change.put(setting, Some(Value::Number(per_day / 24)));
-            let outdated = daily_rounding(per_day);
-            change.roundings.retain(|text| *text != outdated);
-            change.roundings.push(format!(
-                "the rate is rounded down to {}, because a rate per day needs feature level 4",
-                rate::format(per_day / 24)
-            ));
-        }
-    }
-}
-
 fn daily_rounding(per_day: u64) -> String {
     format!(
         "the rate is rounded down to {}, because it is stored as a whole number per day",

@@ -23,7 +23,7 @@ mod warnings;
 use serde::Serialize;
 
 pub use self::body::FieldError;
-pub use self::change::{Change, Edit, doubts, round_rates};
+pub use self::change::{Change, Edit, doubts};
 pub use self::kind::{Kind, Value};
 pub use self::resolve::{Resolved, SettingsError, resolve};
 pub use self::setting::{Setting, Storage};

@@ -282,17 +282,6 @@ fn a_rate_per_day_is_exact_in_all_its_forms() {
 }
 
 #[test]
-fn a_rate_that_is_rounded_for_a_lower_level_gets_one_warning() {
-    let mut given = created(json!({"rate": "1/7s", "rate_per_key": "2/h"})).change;
-    crate::settings::round_rates(&mut given);
-    let rules = given.on_defaults().rules;
-    assert_eq!((rules.rate_per_hour, rules.rate_per_day), (Some(514), None));
-    let warnings = given.warnings(Spelling::Flags);
-    assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert!(warnings[0].contains("down to 514/h"), "{warnings:?}");
-}
-
-#[test]
 fn a_rounded_rate_gets_a_warning() {
     let odd = created(json!({"rate": "1/50min"}));
     assert_eq!(odd.settings.rules.daily_rate(), Some(28));

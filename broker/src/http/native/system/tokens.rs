@@ -4,17 +4,16 @@ use millpond_api::json::request::{self as given, Request as _, query};
 use millpond_api::json::{self, Caller, Deleted, SecretToken, SqsKeyPair, Time, Token};
 use millpond_protocol::call::{ListTokens, NewToken, ShowSqsKey};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::Level;
 
 use crate::http::native::io::request::ApiRequest;
 use crate::http::native::io::response::{Handled, created, ok, page};
 use crate::service::admin::command::RevokeToken;
+use crate::status::cluster_state::LEVEL_MIN;
 
-/// Rises with each release in which requests gain fields or routes. Those of a level also need the rules of the feature level
-/// with the same number, so a cluster reports it only once its upgrade is finished.
-const API_LEVEL: u32 = Level::Holds.number();
-/// The level of the fields and routes that are served at every feature level.
-const API_LEVEL_MIN: u32 = 5;
+/// The last feature level with which requests gained fields or routes.
+const API_LEVEL: u32 = 7;
+// Otherwise a cluster may report it only once its upgrade is finished.
+const _: () = assert!(API_LEVEL <= LEVEL_MIN);
 
 pub(crate) async fn list(mut request: ApiRequest) -> Handled {
     let query::After { after } = request.query()?;
@@ -68,19 +67,13 @@ pub(crate) async fn whoami(request: ApiRequest) -> Handled {
     let caller = &request.caller;
     let context = &request.context;
     let limits = caller.limits().cloned().unwrap_or_default();
-    let api_level = if context.cluster.members().is_some() {
-        let level = context.shard.inspect(|shard| shard.queue().level()).await;
-        level.map_or(API_LEVEL_MIN, |level| level.clamp(API_LEVEL_MIN, API_LEVEL))
-    } else {
-        API_LEVEL
-    };
     ok(&Caller {
         token: caller.token.as_deref(),
         allow: json::scopes(&limits),
         expires_at: limits.expires_at.map(Time),
         tokens_required: context.config.tokens_required(),
         cluster: context.cluster.members().is_some(),
-        api_level,
+        api_level: API_LEVEL,
         manual_clock: context.has_manual_clock,
     })
 }

@@ -19,7 +19,6 @@ use crate::service::Context;
 use crate::service::access::auth::Caller;
 use crate::service::consuming::dead_letter::FailureReader;
 use crate::service::consuming::take::receipt;
-use crate::service::consuming::unreadable::can_set_aside;
 use crate::shard::io::{Input, Leased};
 use crate::status::cluster_state::Serving;
 
@@ -80,7 +79,7 @@ pub(crate) async fn read(
                 continue;
             }
             Err(Unread::Body(BodyError::Gone(_))) => continue,
-            Err(Unread::Body(BodyError::Unreadable { .. })) if can_set_aside(context).await => {
+            Err(Unread::Body(BodyError::Unreadable { .. })) => {
                 set_aside(context, leased, index).await;
                 taken.has_set_aside = true;
                 // A later message of the take may have the same ordered key, and must not overtake this one.

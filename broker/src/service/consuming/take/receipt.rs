@@ -8,7 +8,8 @@
 //! which its offset was given out, and is refused if that offset has another one now. Only the shard knows that, but it
 //! need not be asked about a receipt from this period of serving, whose identity is the `issuer`.
 //!
-//! Version 1 has neither field, and stands for the identity of the store. It is written below feature level 4.
+//! Version 1 has neither field, and stands for the identity of the store. A leader below feature level 4 has
+//! written it, and its leases outlive the upgrade.
 //!
 //! The checksum covers the store's id too, so it rejects mistyped receipts and those of another broker. It is no
 //! secret: the right to settle comes from the caller's token. The version keeps the text from starting with `-`.
@@ -213,10 +214,13 @@ mod tests {
     }
 
     #[test]
-    fn below_level_4_a_receipt_is_one_that_older_members_read() {
-        let identity = Identity::of(&STORE);
-        let text = encode(&serving(None), SubscriptionId(3), LEASE, identity);
-        assert_eq!(&*text, "AQAAAAMAAAAAAAAABwAAAAJoStIP");
+    fn a_receipt_from_below_level_4_settles_after_the_upgrade() {
+        let id = SubscriptionId(3);
+        let receipts = Receipts {
+            serving: serving(Some(Identity(5))),
+            identities: [((id, LEASE.offset), Identity::of(&STORE))].into(),
+        };
+        assert_eq!(receipts.lease("AQAAAAMAAAAAAAAABwAAAAJoStIP"), Some((id, LEASE)));
     }
 
     #[test]

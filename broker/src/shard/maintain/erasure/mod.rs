@@ -308,8 +308,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "keep the broker running, or raise erasure.within_ms",
             ),
             Some(Obstacle::Level) => (
-                "erasure needs feature level 5",
-                "upgrade every member, and run `millpond cluster upgrade`",
+                "the leader runs an older version, at a feature level without erasure",
+                "finish the rolling upgrade",
             ),
             Some(Obstacle::ClockStep) => (
                 "the log is kept so that a step of the clock can be undone",
@@ -417,6 +417,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         clock_us: u64,
         out: &mut Outbox<S>,
     ) -> Result<Step, Fatal> {
+        // Only a follower is at such a level. Its queue still keeps removed messages, so a pass would erase too little.
         if !self.queue.has_level(Level::Outages) {
             return Ok(Step::Blocked(Obstacle::Level));
         }

@@ -1,6 +1,6 @@
 //! Turns a shard into a cluster member, while no broker is running on it.
 
-use millpond_queue::{Level, Record};
+use millpond_queue::Record;
 use millpond_wal::storage::Storage;
 use millpond_wal::{Log, LogError, LogIndex, Options, Payload, ReplayError};
 
@@ -10,6 +10,7 @@ use crate::shard::io::Outbox;
 use crate::shard::replication::replica::{Entry, Replica};
 use crate::shard::respond::Origin;
 use crate::shard::{Fatal, OpenShardError, Shard};
+use crate::status::cluster_state::LEVEL_MIN;
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Makes this shard the only member of a new cluster, with all of its data.
@@ -39,14 +40,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Logs the same `Restored` record as [`Self::mark_restored`], on the survivor of a cluster.
     /// Both snapshots then cover every entry of the old cluster, which the shard can no longer
-    /// rejoin. `level_max` is the highest feature level to which it may be raised.
-    pub(crate) fn mark_recovered(&mut self, level_max: u32) -> Result<(), Fatal> {
+    /// rejoin.
+    pub(crate) fn mark_recovered(&mut self) -> Result<(), Fatal> {
         let term = self.leave_cluster()?;
         self.snapshot_now(self.log.durable())?;
-        if self.queue.identity().is_none() && level_max >= Level::Tasks.number() {
+        if self.queue.identity().is_none() {
             // Without an identity, the IDs of the messages are derived from the store ID, which is
             // about to change. Log an identity first to preserve them.
-            self.log_alone(term, &Record::Level(Level::Tasks.number()))?;
+            self.log_alone(term, &Record::Level(LEVEL_MIN))?;
             let identity = self.new_identity();
             self.log_alone(term, &identity)?;
         }

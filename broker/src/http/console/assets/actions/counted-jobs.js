@@ -1,7 +1,7 @@
 // Counts the jobs of one task for a dialog, and later changes no others.
 
 import { call } from "../lib/api.js";
-import { awaitAction, bulkAction, countFinished, eraseDead } from "../lib/task-jobs.js";
+import { awaitAction, bulkAction, countFinished, removeFinished } from "../lib/task-jobs.js";
 import { boundOf, matchCounter } from "./matches.js";
 
 /** @import { runAgain } from "../lib/task-jobs.js" */
@@ -41,7 +41,7 @@ export async function countDeadLetters(task, period, work) {
   const run = async (/** @type {Work} */ later) => {
     const { job } = await call("POST", path, { body: { ...body, ...boundOf(matches) } });
     await awaitAction(task, job, later);
-    await eraseDead(task, "dead", period, matched, later);
+    await removeFinished(task, "dead", period, matched, later);
     return matched;
   };
   return { matched, skipped, run };

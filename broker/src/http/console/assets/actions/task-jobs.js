@@ -3,7 +3,7 @@
 import { command, unlessInvalid } from "../lib/command.js";
 import { count, plural } from "../lib/format.js";
 import { reachText } from "../lib/groups.js";
-import { OUTCOMES_OF, bulkAction, eraseDead, removeFinished, runAgain } from "../lib/task-jobs.js";
+import { OUTCOMES_OF, bulkAction, removeFinished, runAgain } from "../lib/task-jobs.js";
 import { queueName, taskFilter } from "../lib/tasks.js";
 import { periodOf, periodPhrases, zoneName } from "../lib/times.js";
 import { openAction } from "../ui/dialog.js";
@@ -145,10 +145,8 @@ export function removeJobs(task, typed = {}) {
       const { state } = entered;
       const period = periodOf(entered);
       // The dead jobs that are already without a dead letter go first, so the later erasure finds only the counted ones.
-      const counted =
-        state in OUTCOMES_OF
-          ? [await countHistory(task, state, period, removeFinished, work)]
-          : [await countHistory(task, state, period, eraseDead, work), await countDeadLetters(task, period, work)];
+      const counted = [await countHistory(task, state, period, removeFinished, work)];
+      if (!(state in OUTCOMES_OF)) counted.push(await countDeadLetters(task, period, work));
       work.signal.throwIfAborted();
       parts = counted;
       const total = sum(parts);

@@ -1,6 +1,6 @@
 // Counts and changes the jobs of one task that are in one state, and of one period.
 
-import { ApiError, call, get, subscriptionPath } from "./api.js";
+import { call, get, subscriptionPath } from "./api.js";
 import { taskFilter } from "./tasks.js";
 
 /** @import { Period } from "./times.js" */
@@ -39,16 +39,6 @@ export const countFinished = (task, state, period, work) => overHistory("count",
 
 /** @type {(task: Task, state: string, period: Period, limit: number, work: Work) => Promise<number>} */
 export const removeFinished = (...parts) => overHistory("purge", ...parts).then(({ total }) => total);
-
-/**
- * Removes up to `limit` dead jobs that have no dead letter any more. A cluster below feature level 4 keeps their history.
- * @type {typeof removeFinished}
- */
-export const eraseDead = (...parts) =>
-  removeFinished(...parts).catch((error) => {
-    if (error instanceof ApiError && error.status === 400) return 0;
-    throw error;
-  });
 
 /**
  * Waits for the end of a bulk action on the task's queue.

@@ -116,7 +116,7 @@ impl Client {
     /// with that as `from`.
     ///
     /// # Errors
-    /// The same as [`ready_messages`](Self::ready_messages). It is also refused below feature level 4.
+    /// The same as [`ready_messages`](Self::ready_messages).
     pub async fn purge_finished(&self, purge: &PurgeFinished) -> Result<FinishedPurged, Error> {
         self.call(purge).await
     }

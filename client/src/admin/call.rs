@@ -52,8 +52,7 @@ impl Client {
     /// Delivers a subscription's finished messages again, from a position on, and counts them. It skips no message.
     ///
     /// # Errors
-    /// `Rejected` below feature level 4, or if the topic's limit would evict waiting
-    /// messages to make room.
+    /// `Rejected` if the topic's limit would evict waiting messages to make room.
     pub async fn replay(&self, topic: &str, name: &str, from: StartAt) -> Result<Impact, Error> {
         self.call(&Replay::new(topic, name, from)).await
     }

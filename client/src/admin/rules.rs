@@ -20,7 +20,7 @@ pub struct TopicDetails {
     pub view: TopicView,
     /// The rules that are in force.
     pub rules: TopicRules,
-    /// The counts of its messages, by their first outcome. `None` in a cluster below feature level 3.
+    /// The counts of its messages, by their first outcome. `None` only from 0.7.0, in a cluster below feature level 3.
     pub ledger: Option<Ledger>,
     /// The unhandled messages that no subscription awaits.
     pub unclaimed: u64,
@@ -45,7 +45,7 @@ pub struct SubscriptionDetails {
     /// The ready messages that could be delivered now if there were enough consumers, under the subscription's order,
     /// limits, rates and circuit breaker. Always `Some`.
     pub runnable: Option<u64>,
-    /// The counts of its messages, by outcome. `None` in a cluster at feature level 1.
+    /// The counts of its messages, by outcome. `None` only from 0.7.0, in a cluster at feature level 1.
     pub ledger: Option<Ledger>,
     /// The settings that an application's code states through the Python or TypeScript library.
     pub declared: Vec<DeclaredSetting>,

@@ -153,7 +153,7 @@ macro_rules! http_routes { ($build:ident) => { $build! {
             .body::<request::FinishedFilter>().ok::<FinishedCount>();
         POST "/topics/{topic}/subscriptions/{subscription}/finished/purge" [preview] body => finished::purge,
             "purgeFinished": "Remove finished messages from the history"
-            .about("One request removes at most 4,096. While `next` is set, repeat it with that as `from`. It needs feature level 4.")
+            .about("One request removes at most 4,096. While `next` is set, repeat it with that as `from`.")
             .query::<query::Preview>().body::<request::FinishedFilter>().ok::<FinishedPurged>();
         GET "/topics/{topic}/subscriptions/{subscription}/counts" [] => lookup::counts,
             "countMessages": "Count a subscription's messages by state"

@@ -61,7 +61,7 @@ impl StreamCheckpoint {
     ///
     /// # Errors
     /// `StreamGap` if a consumer has committed messages between this checkpoint and this message. The checkpoint is then unchanged.
-    /// Messages that were purged, have expired or were skipped by a seek are no gap. The check needs feature level 7.
+    /// Messages that were purged, have expired or were skipped by a seek are no gap.
     pub fn try_advance(&mut self, message: &StreamMessage) -> Result<bool, Error> {
         self.check_gap(message)?;
         Ok(self.advance(message))

@@ -121,7 +121,7 @@ pub const SAVED_VALUES_MAX: usize = 1_000;
 pub const SAVED_BYTES_MAX: usize = 1 << 20;
 /// A message's state shows a saved value whose JSON text has at most this many bytes.
 pub const SAVED_VALUE_SHOWN_BYTES_MAX: usize = 1024;
-/// Maximum delay of a nack or a release, in milliseconds (30 days). Below feature level 3, it also limits a publish.
+/// Maximum delay of a nack or a release, in milliseconds (30 days).
 pub const DELAY_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 /// Maximum delay of a publish or a reschedule, in milliseconds (366 days).
 pub const LONG_DELAY_MS_MAX: u64 = 366 * 24 * 3_600 * 1_000;

@@ -211,7 +211,6 @@ pub struct SubscriptionActivity<'a> {
     pub sessions: Vec<Session<'a>>,
     /// The first 100 HTTP and SQS consumers that hold messages, or have given their name within a minute.
     pub takers: Vec<Taker<'a>>,
-    /// Null in a cluster at feature level 1.
     pub ledger: Option<Ledger>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Lanes<'a>"))]

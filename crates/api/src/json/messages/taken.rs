@@ -26,7 +26,7 @@ pub struct TakenMessage<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub damaged: bool,
     /// The delay with which to release a job that this worker cannot run, or 0 once it has waited an hour for a deployment.
-    /// Present from feature level 6 on, if it is a task's job that has been released before.
+    /// Present if it is a task's job that has been released before.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "u32"))]
     pub misfit_wait_ms: Option<u32>,

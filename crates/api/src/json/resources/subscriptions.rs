@@ -50,7 +50,7 @@ pub struct SubscriptionDetails<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Lanes<'a>"))]
     pub lanes: Option<Lanes<'a>>,
-    /// Null in a cluster at feature level 1. Absent from the response that creates the subscription.
+    /// Absent from the response that creates the subscription.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Option<Ledger>"))]
     pub ledger: Option<Option<Ledger>>,

@@ -47,7 +47,7 @@ pub struct TopicReport<'a> {
     details: TopicDetails<'a>,
     /// Unhandled messages that no subscription awaits. They stay for the next one.
     unclaimed: u64,
-    /// Counts each message once, under its first outcome. Null in a cluster below feature level 3.
+    /// Counts each message once, under its first outcome.
     ledger: Option<Ledger>,
 }
 

@@ -34,7 +34,7 @@ pub struct TaskStatus<'a> {
     runnable: u64,
     running: u64,
     delayed: u64,
-    /// The jobs that wait for a retry after a failure. Below feature level 5, also those that were released or rescheduled.
+    /// The jobs that wait for a retry after a failure.
     retrying: u64,
     dead: u64,
     /// How long the oldest ready job has been ready.

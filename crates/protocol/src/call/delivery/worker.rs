@@ -19,7 +19,7 @@ pub const JOB_RECEIPT_HEADER: &str = "mp-job-receipt";
 /// such as those of an outage.
 pub const JOB_DELIVERIES_HEADER: &str = "mp-job-deliveries";
 /// The extra header that has the milliseconds for which to release the job if its arguments do not fit, in decimal. With 0,
-/// it has waited an hour for a deployment. It is absent until the job has been released, and below feature level 6.
+/// it has waited an hour for a deployment. It is absent until the job has been released.
 pub const JOB_MISFIT_WAIT_HEADER: &str = "mp-job-misfit-wait-ms";
 /// The extra header that is present, and empty, if a failure makes the job a dead letter.
 pub const JOB_LAST_ATTEMPT_HEADER: &str = "mp-job-last-attempt";

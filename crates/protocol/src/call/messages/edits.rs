@@ -181,9 +181,9 @@ tagged! {
         /// The maximum number to change, by rising offset.
         5 => limit: Option<u64>,
         6 => rate_per_s: Option<u32>,
-        /// The rate if it is not a whole number per second. It needs feature level 2.
+        /// The rate if it is not a whole number per second.
         7 => rate_per_hour: Option<u64>,
-        /// Replaces `rate_per_hour` if the rate is not a whole number per hour. It needs feature level 4.
+        /// Replaces `rate_per_hour` if the rate is not a whole number per hour.
         8 => rate_per_day: Option<u64>,
     }
 }
@@ -318,13 +318,13 @@ impl BulkActionStatus {
 }
 
 impl Edit {
-    /// Returns the edit that cancels messages even if a consumer holds them. It needs feature level 2.
+    /// Returns the edit that cancels messages even if a consumer holds them.
     #[must_use]
     pub fn cancel_running() -> Self {
         Self { running: true, ..EditAction::Cancel.into() }
     }
 
-    /// Returns the edit that dead-letters messages even if a consumer holds them. It needs feature level 5.
+    /// Returns the edit that dead-letters messages even if a consumer holds them.
     #[must_use]
     pub fn dead_letter_running() -> Self {
         Self { running: true, ..EditAction::DeadLetter.into() }
@@ -412,7 +412,7 @@ impl BulkEdit {
         }
     }
 
-    /// Limits the changes per day. They are spread evenly. Below feature level 4, only whole numbers per hour are kept.
+    /// Limits the changes per day. They are spread evenly.
     #[must_use]
     pub fn rate_per_day(mut self, rate: u64) -> Self {
         if rate.is_multiple_of(24) {

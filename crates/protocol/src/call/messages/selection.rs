@@ -48,17 +48,15 @@ tagged! {
         7 => search: Option<String>,
         /// An error text or a [shape](crate::call::error_shape). The last failure's text must have the same shape.
         8 => error_shape: Option<String>,
-        /// Only these offsets, at most 1,000. Empty matches every offset. A bulk action that has them needs feature level 3.
+        /// Only these offsets, at most 1,000. Empty matches every offset.
         9 => offsets: Vec<Offset>,
-        /// Only the unfinished jobs that have been failing for at least this many milliseconds. A bulk action that
-        /// has it needs feature level 5.
+        /// Only the unfinished jobs that have been failing for at least this many milliseconds.
         10 => failing_for_ms: Option<u64>,
-        /// Only the dead letters that died, or the unfinished messages that were published, at or after this time. A bulk
-        /// action that has this or `until` needs feature level 5.
+        /// Only the dead letters that died, or the unfinished messages that were published, at or after this time.
         11 => since: Option<Timestamp>,
         /// Only those that did so before this time.
         12 => until: Option<Timestamp>,
-        /// Only those that a count has found. Below feature level 7, it limits only the number that a bulk action changes.
+        /// Only those that a count has found.
         13 => counted: Option<Counted>,
     }
 }

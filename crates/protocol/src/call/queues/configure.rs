@@ -71,7 +71,7 @@ tagged! {
         4 => breaker: Option<BreakerStatus>,
         /// Present for a subscription that has order by key, fair sharing, priorities or a filter.
         5 => lanes: Option<LaneCounts>,
-        /// Absent if the cluster's feature level is too low.
+        /// Absent only from 0.7.0, if the cluster's feature level is too low.
         6 => ledger: Option<Ledger>,
         /// For a topic, the unhandled messages that no subscription awaits.
         7 => unclaimed: u64,

@@ -7,7 +7,7 @@ postcard_values!(StartAt);
 
 tagged! {
     /// Delivers a subscription's finished messages again, from a position on. Unlike a seek, it skips no message.
-    /// [`DryRun`](crate::call::DryRun) previews it. It needs feature level 4.
+    /// [`DryRun`](crate::call::DryRun) previews it.
     #[non_exhaustive]
     pub struct Replay {
         1 => topic: String,

@@ -49,7 +49,7 @@ tagged! {
         5 => running: u64,
         /// Those that are not due yet, and have not failed.
         6 => delayed: u64,
-        /// Those that wait for a retry after a failure. Below feature level 5, also those that were released or rescheduled.
+        /// Those that wait for a retry after a failure.
         7 => retrying: u64,
         8 => dead: u64,
         /// How long the oldest ready job has been ready.

@@ -151,7 +151,7 @@ impl Filter {
         }
     }
 
-    /// Returns whether a condition uses quotes, which need feature level 2.
+    /// Returns whether a condition uses quotes.
     #[must_use]
     pub fn has_quotes(&self) -> bool {
         self.0.iter().any(Condition::has_quotes)

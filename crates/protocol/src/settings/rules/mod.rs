@@ -102,7 +102,7 @@ rules! {
         /// needs the space. At most 365 days; 0 removes the rule.
         4 => history_ms(u64): u64,
         /// Drops the topic's messages while it has no subscription, instead of keeping them for the next one. It has no
-        /// effect on a dead-letter topic, and needs feature level 7.
+        /// effect on a dead-letter topic.
         5 => drop_unsubscribed(bool): bool,
     }
 }
@@ -184,13 +184,12 @@ rules! {
         /// on the order if there are rules about keys.
         23 => task_order(TaskOrder): TaskOrder,
         /// Replaces `rate_per_hour` by a rate per day. The broker reports it only if it is not a whole number per hour.
-        /// It needs feature level 4.
         24 => rate_per_day(u64): u64,
         /// Replaces `rate_per_key_per_hour` in the same way.
         25 => rate_per_key_per_day(u64): u64,
         /// Deletes the subscription once it has had no consumer for this many milliseconds, and drops the messages that
         /// only it was waiting for. A paused subscription and one with a push URL never expire. Range: 1 s to 30 days; 0
-        /// removes the rule. It needs feature level 7.
+        /// removes the rule.
         26 => expire_after_ms(u64): u64,
     }
 }

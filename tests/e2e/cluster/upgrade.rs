@@ -1,11 +1,6 @@
 //! A rolling upgrade. The members stand in for two versions by claiming different feature levels.
 
-use std::path::Path;
-
-use millpond_client::{
-    BulkEdit, Client, EditAction, ErrorCode, Filter, MessageQuery, Offset, Selection,
-    SubscriptionConfig, SubscriptionRules,
-};
+use millpond_client::{Client, SubscriptionConfig};
 use millpond_protocol::call::{RemoveMember, UpgradeCluster};
 
 use super::harness::{Cluster, eventually, text};
@@ -81,78 +76,5 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
     cluster.make_leader(1).await;
     assert_eq!(level(&client).await, NEW);
     consume(&client, 0..65, 50_000).await;
-    cluster.shutdown().await;
-}
-
-/// Starts a cluster of one member at level 1. A new cluster has the newest level, so this one continues from the log of an
-/// older member.
-async fn at_first_level() -> Cluster {
-    let mut cluster = Cluster::empty().await;
-    let old = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/damage/stores/format-5-member");
-    let log = cluster.data(0).join("log");
-    std::fs::create_dir_all(&log).unwrap();
-    for file in std::fs::read_dir(old).unwrap().flatten() {
-        std::fs::copy(file.path(), log.join(file.file_name())).unwrap();
-    }
-    let mut builder = cluster.builder(0);
-    builder.cluster_mut().advertise = Some(cluster.address(0));
-    builder.cluster_mut().level_max = 1;
-    builder.recover_cluster().unwrap();
-    cluster.start(0).await;
-    cluster
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_keeps_the_ids_of_a_cluster_that_was_never_upgraded() {
-    let mut cluster = at_first_level().await;
-    let client = cluster.client().await;
-    create_orders(&client, SubscriptionConfig::default()).await;
-    publish(&client, 0..1, 10).await;
-    let id = client.message_id("orders", Offset(0)).await.unwrap();
-    cluster.stop(0).await;
-    eventually("the stopped member is recovered", async || {
-        cluster.builder(0).recover_cluster().map_err(text)
-    })
-    .await;
-    cluster.start(0).await;
-    let client = cluster.client().await;
-    let found = client.find_message(&MessageQuery::all().id(&id)).await;
-    assert_eq!(found.unwrap().map(|found| found.id), Some(id));
-    cluster.shutdown().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn quoted_filters_and_push_rules_are_refused_until_the_level_is_raised() {
-    let cluster = at_first_level().await;
-    let client = cluster.client().await;
-    create_orders(&client, SubscriptionConfig::default()).await;
-    let name = client.subscriptions("orders").await.unwrap().remove(0).name;
-    let filter = |text| Filter::new([text]).unwrap();
-    let set = async |client: &Client, text| {
-        let rules = SubscriptionRules::new().filter(filter(text));
-        client.update_rules("orders", &name, rules).await.map(drop)
-    };
-    let quoted = r#"team=="Sales, EMEA""#;
-    let selection = Selection::all().filter(filter(quoted));
-    let job = BulkEdit::new("orders", Some(&name), EditAction::Cancel, selection);
-    let push = async |rules| client.update_rules("orders", &name, rules).await;
-    assert_eq!(level(&client).await, 1);
-    for error in [
-        push(SubscriptionRules::new().push_concurrency(2)).await.unwrap_err(),
-        push(SubscriptionRules::new().push_url("")).await.unwrap_err(),
-        client.rotate_push_secret("orders", &name).await.unwrap_err(),
-        set(&client, quoted).await.unwrap_err(),
-        client.start_job(&job).await.unwrap_err(),
-        client.count_matches(&job, |_| ()).await.unwrap_err(),
-    ] {
-        assert_eq!(error.code(), Some(ErrorCode::InvalidPolicy));
-        assert!(error.to_string().contains("cluster upgrade"), "{error}");
-    }
-    set(&client, "user=auth0|123").await.unwrap();
-
-    eventually("the level is raised", async || client.upgrade_cluster().await.map_err(text)).await;
-    set(&client, quoted).await.unwrap();
-    client.start_job(&job).await.unwrap();
-    client.rotate_push_secret("orders", &name).await.unwrap();
     cluster.shutdown().await;
 }

@@ -106,6 +106,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         table_bytes: u64,
         level: u32,
     ) -> Result<(Self, Recovered), OpenShardError> {
+        let level = level.min(LEVEL_MAX);
         let random_seed = options.log.fresh_store_id;
         // 1. Open the log, and restore the queue from the newest readable snapshot.
         let restore = |snapshot, source| tables::restore(snapshot, source, table_bytes);
@@ -124,6 +125,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let end = replayer.replay(&mut opened.log)?;
         replayer.queue.reset_counters();
         let damaged = matches!(end, ReplayEnd::Damaged { .. });
+        if damaged {
+            replayer.raise_level_in_memory(opened.log.applied().next(), level);
+        }
         let recovered = Recovered {
             report: opened.log.report().clone(),
             replayed_records: replayer.records,
@@ -141,7 +145,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             options.snapshot_every_bytes,
             table_bytes,
             &recovered,
-            level.min(LEVEL_MAX),
+            level,
             random_seed,
         )?;
         Ok((shard, recovered))
@@ -212,7 +216,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             for loss in shard.queue.open_losses() {
                 shard.push(&loss, Origin::Own);
             }
-            // A cluster's level waits for `cluster upgrade`. A single broker has no other version to wait for.
+            // A single broker has no other version to wait for, so it needs no `cluster upgrade`.
             shard.push_level_and_identity(level);
             shard.commit_group(&mut crate::shard::io::Outbox::default())?;
         }
@@ -261,6 +265,17 @@ impl Replayer {
             ReplayError::Start(error) => OpenShardError::Log(error),
             ReplayError::Apply(error) => error,
         })
+    }
+
+    /// Raises the feature level of a shard that can log nothing, as if the entry `index` had done so. Queries assume
+    /// today's rules, and such a shard writes no snapshot, so its files stay at their level.
+    fn raise_level_in_memory(&mut self, index: millpond_wal::LogIndex, level: u32) {
+        if self.queue.level() < level {
+            let place = place_of(millpond_wal::RecordId { index, record: 0 });
+            self.last = Timestamp(self.last.0 + 1);
+            let record = Record::Level(level);
+            applying::apply(&mut self.queue, place, self.last, &record, &mut self.effects);
+        }
     }
 
     /// Applies the records of an entry that `is_wanted` accepts.

@@ -10,6 +10,7 @@ mod erasure;
 mod full_disk;
 mod group;
 mod history;
+mod level;
 mod maintenance;
 mod overlap;
 mod producers;

@@ -1,6 +1,6 @@
 //! `receive --forward` moves messages to another topic or broker.
 
-use std::io::Read;
+use std::io::{BufRead, BufReader};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -101,22 +101,44 @@ fn forward_output(old: &Broker, new: &Broker, script: &str) -> Run {
     run(worker)
 }
 
+/// Kills a worker while its output waits for the paused target, which then stores it. Returns once its lease has ended.
+fn store_output_without_ack(old: &Broker, new: &Broker, script: &str) {
+    old.good("subscription update orders work --lease 1s");
+    let mut worker = old.command(&forward_to(new));
+    worker.args(["-x", &format!("kill -STOP {}; {script}; echo PAUSED >&2", new.pid())]);
+    let mut worker = worker.spawn().unwrap();
+    let lines = BufReader::new(worker.stderr.as_mut().unwrap()).lines();
+    assert!(lines.map(Result::unwrap).any(|line| line.ends_with("PAUSED")));
+    std::thread::sleep(Duration::from_millis(200));
+    worker.kill().unwrap();
+    worker.wait().unwrap();
+    signal(new.pid(), "CONT");
+    old.wait_for("subscription show orders work", |view| view["in_flight"] == 0);
+    // A busy machine must not cost the next worker its lease.
+    old.good("subscription update orders work --lease 1m");
+}
+
+#[test]
+fn an_output_that_is_stored_already_does_not_fail_its_redriven_message() {
+    let (old, new) = brokers("--max-attempts 1", "");
+    old.good("send orders a");
+    store_output_without_ack(&old, &new, "echo $$");
+    old.wait_for("subscription show orders work", |view| view["dead"] == 1);
+    old.good("dead-letters redrive orders work --all --wait");
+    let again = forward_output(&old, &new, "echo $$");
+    assert!(again.err.contains("1 succeeded, 0 failed"), "{again:?}");
+    assert_eq!(payloads(&new).len(), 1);
+}
+
 #[test]
 fn the_output_of_a_command_is_stored_once_for_each_replay() {
-    let (old, new) = brokers("--lease 1s --backoff-initial 1ms", "");
+    let (old, new) = brokers("--backoff-initial 1ms", "");
     old.good("send orders a");
     for version in ["faulty", "fixed"] {
-        // The first worker is killed while its output waits for the paused target, which then stores it.
-        let mut worker = old.command(&forward_to(&new));
-        worker.args(["-x", &format!("kill -STOP {}; echo {version} $$; echo >&2", new.pid())]);
-        let mut worker = worker.spawn().unwrap();
-        worker.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        std::thread::sleep(Duration::from_millis(200));
-        worker.kill().unwrap();
-        worker.wait().unwrap();
-        signal(new.pid(), "CONT");
-        forward_output(&old, &new, &format!("echo {version} $$"));
-        assert_eq!(backlog(&old), 0);
+        let script = format!("echo {version} $$");
+        store_output_without_ack(&old, &new, &script);
+        let again = forward_output(&old, &new, &script);
+        assert_eq!(backlog(&old), 0, "{again:?}");
         old.good("subscription replay orders work earliest --yes");
     }
     let stored = payloads(&new);

@@ -82,6 +82,38 @@ def test_a_directory_keeps_its_history_ledgers_and_secrets_and_finishes_its_seek
                 Webhook(entry["secret"]).verify(call.body, dict(call.headers), json_parse=False)
 
 
+def corrupt_last_confirmed_entry(broker):
+    items = broker.cli("log", "dump")
+    entry = [item for item in items if item["type"] == "entry"][-2]
+    with max(broker.data.glob("log/seg-*.log")).open("r+b") as segment:
+        segment.seek(entry["position"])
+        segment.write(bytes(8))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_corrupt_directory_can_be_read_and_then_salvaged(archived, tmp_path):
+    expected = json.loads((tmp_path / "report.json").read_text())
+    expected.pop("sought")
+    corrupt_last_confirmed_entry(archived)
+    api = Api(archived)
+
+    def start():
+        archived.start(*allowing(ORIGIN))
+        assert without_new_fields({topic: report(archived, topic) for topic in TOPICS}, expected) == expected
+        # The level of 0.2.0 had no such ledger.
+        assert api.ok("GET", f"/v1/topics/{TOPICS[0]}")["ledger"]["entered"] > 0
+
+    start()
+    assert "corrupt" in archived.run("send", TOPICS[0], "refused").stderr
+    assert archived.stop() == 0
+
+    archived.cli("log", "salvage", "--accept-loss")
+    start()
+    archived.cli("send", TOPICS[0], "salvaged")
+    taken = api.ok("POST", f"{path(TOPICS[0])}/take", {"count": 10, "wait": "30s"})["messages"]
+    assert [message["payload"] for message in taken] == ["waiting", "salvaged"]
+
+
 def check_handles(shop, ids):
     jobs = {job: shop.app.handle(job_id) for job, job_id in ids.items()}
     assert {job: handle.status().state for job, handle in jobs.items()} == STATES
@@ -519,6 +551,21 @@ def operate(leader, topic):
     return report(leader, topic)
 
 
+def check_states_agree(cluster):
+    def digests(name):
+        texts = [requests.get(f"http://{member.http}/metrics", timeout=60).text for member in cluster.members]
+        return [float(re.findall(rf"^millpond_cluster_digest_{name}_total (\S+)", text, re.M)[0]) for text in texts]
+
+    def has_compared_everything():
+        # An idle cluster stops hashing after a whole pass, and a slice is judged within 5 s.
+        before = digests("microseconds")
+        time.sleep(7)
+        assert digests("mismatches") == [0, 0, 0]
+        return digests("microseconds") == before and all(digests("matches"))
+
+    wait_until(has_compared_everything, 180)
+
+
 @pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
 @pytest.mark.timeout(600)
 def test_a_member_can_go_back_to_the_release_until_the_cluster_is_upgraded(tmp_path, only_loopback, request):
@@ -594,16 +641,5 @@ def test_members_that_were_upgraded_at_different_times_have_the_same_state(tmp_p
         cluster.leader().run("cluster", "upgrade")
         return cluster.leader().cli("cluster", "status")["level"] > level
 
-    def digests(name):
-        texts = [requests.get(f"http://{member.http}/metrics", timeout=60).text for member in cluster.members]
-        return [float(re.findall(rf"^millpond_cluster_digest_{name}_total (\S+)", text, re.M)[0]) for text in texts]
-
-    def has_compared_everything():
-        # An idle cluster stops hashing after a whole pass, and a slice is judged within 5 s.
-        before = digests("microseconds")
-        time.sleep(7)
-        assert digests("mismatches") == [0, 0, 0]
-        return digests("microseconds") == before and all(digests("matches"))
-
     wait_until(is_upgraded, 60)
-    wait_until(has_compared_everything, 180)
+    check_states_agree(cluster)

@@ -47,8 +47,7 @@ interface ResultJson {
   notices: NoticeJson[];
   complete: boolean;
   repeat_ms: number;
-  /** A broker of 0.6.0 does not name its store. */
-  store_id?: string;
+  store_id: string;
 }
 
 /** Any further topics are declared only by their sends. */
@@ -197,7 +196,7 @@ export class Declarer {
       await this.#addHistories(timeoutMs);
       const result = await this.#post({ ...body, repeat: this.#isComplete }, timeoutMs);
       const former = this.#storeId;
-      this.#storeId = result.store_id ?? former;
+      this.#storeId = result.store_id;
       if (former !== undefined && former !== this.#storeId) {
         this.startOver();
         this.dueAt = now() + START_OVER_MS;

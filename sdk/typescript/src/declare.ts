@@ -23,8 +23,8 @@ export interface Target {
 
 export type Warn = (message: string) => void;
 
-/** The oldest that is supported, that of version 0.6.0. A cluster reports one less until it has feature level 6. */
-const API_LEVEL = 6;
+/** The oldest that is supported, that of version 0.7.0. A cluster of that version reports it after `cluster upgrade`. */
+const API_LEVEL = 7;
 export const HISTORY_DEFAULT = "1d";
 
 export function topicPath(topic: string): string {
@@ -42,10 +42,10 @@ export function holdsDeadLetters(topic: Declaration): boolean {
 
 /** Throws if the broker is older than the library supports. */
 export async function checkVersion(connection: Connection, retryMs?: number): Promise<void> {
-  type Caller = { api_level?: number; cluster?: boolean };
+  type Caller = { api_level?: number };
   const options = { retryMs, timeoutMs: ATTEMPT_TIMEOUT_MS, expects: "allow" };
-  const { api_level = 1, cluster } = await connection.json<Caller>("GET", "/v1/whoami", undefined, options);
-  if (api_level < API_LEVEL - (cluster ? 1 : 0)) throw new MillpondError(UPGRADE, { class: "version" });
+  const { api_level = 1 } = await connection.json<Caller>("GET", "/v1/whoami", undefined, options);
+  if (api_level < API_LEVEL) throw new MillpondError(UPGRADE, { class: "version" });
 }
 
 /** Declares what a worker consumes. */
@@ -104,7 +104,7 @@ export function declareTopic(connection: Connection, topic: Declaration, warn: W
 }
 
 /**
- * Creates the object at `path` if it is missing, with `defaults` if the broker accepts them. Throws the 404 if it is
+ * Creates the object at `path` if it is missing, with `defaults`. Throws the 404 if it is
  * missing and the token may not create it.
  */
 async function declare(
@@ -122,16 +122,10 @@ async function declare(
   if (!missing && !hasSettings) return;
 
   // On an object that exists, a PUT only compares the settings.
-  const put = async (body: SettingsJson): Promise<MillpondError | undefined> => {
-    const refusal = await refusalOf(connection.json("PUT", path, body, options));
-    // A cluster below feature level 4 refuses that setting. The worker's declaration warns of it.
-    const mayBeOrder = refusal && refusal.code !== ErrorCode.AlreadyExists && body.task_order !== undefined;
-    return mayBeOrder ? put({ ...body, task_order: undefined }) : refusal;
-  };
+  const put = (body: SettingsJson) => refusalOf(connection.json("PUT", path, body, options));
   let refusal = await put(missing ? { ...defaults, ...settings } : settings);
-  // A cluster below feature level 3 refuses the defaults, and another process may have been faster.
-  const mayBeDefaults = refusal?.status === 400 || refusal?.code === ErrorCode.AlreadyExists;
-  if (missing && defaults && mayBeDefaults) refusal = await put(settings);
+  // Another process may have been faster, and have had other defaults.
+  if (missing && defaults && refusal?.code === ErrorCode.AlreadyExists) refusal = await put(settings);
   if (!refusal) return;
   if (refusal.code === ErrorCode.AlreadyExists) {
     if (hasSettings) warn(`the broker's settings stay in force: ${refusal.message}`);

@@ -16,7 +16,7 @@ export const ErrorCode = {
   LeaseLost: 60,
 } as const;
 
-export const UPGRADE = "this library needs Millpond 0.6.0 or later; upgrade the broker";
+export const UPGRADE = "this library needs Millpond 0.7.0 or later, at feature level 7; upgrade the broker";
 
 export interface ErrorDetails {
   class: ErrorClass;

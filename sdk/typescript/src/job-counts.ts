@@ -95,14 +95,11 @@ async function* tallies(place: Place, home: Client, states: readonly ListedState
     }
     return;
   }
-  // The broker keeps no counts before a worker has registered. Below feature level 5, they have a rescheduled job as retrying,
-  // although it is listed as delayed. The other route is always exact, and scans only if it must.
-  const own = kept.filter(isSelected);
-  const isSplit = states.includes("delayed") !== states.includes("retrying");
-  if (kept.length > 0 && !(isSplit && own.some(({ retrying }) => retrying))) {
-    yield* own;
+  if (kept.length > 0) {
+    yield* kept.filter(isSelected);
     return;
   }
+  // The broker keeps no counts before a worker has registered. The other route scans if it must.
   const path = `${subscriptionPath(place.queue, place.subscription)}/tasks`;
   const filters = tasks ? filterGroups(tasks).map(taskFilter) : [undefined];
   for (const filter of filters) {

@@ -6,7 +6,6 @@ import type { Client } from "./client.js";
 import { sleep } from "./clock.js";
 import type { Redrive } from "./dead-letters.js";
 import type { Warn } from "./declare.js";
-import { toMillpondError } from "./errors.js";
 import type { ListedState } from "./job-selection.js";
 
 /** @internal The broker's edits, and the two actions on a job's dead letter. */
@@ -33,8 +32,6 @@ export const OUTCOMES: Partial<Record<ListedState, string[]>> = {
 };
 
 const POLL_MS = 100;
-/** The code with which a cluster below feature level 4 refuses to erase jobs. */
-const CANNOT_ERASE = 47;
 
 /** @internal Edits a job of the subscription at `path`, and returns a result in the words of the broker's edits. */
 export async function editJob(home: Client, path: string, offset: number, edit: JobEdit): Promise<string | undefined> {
@@ -110,12 +107,7 @@ export async function erase(home: Client, path: string, conditions: object, limi
   return removed;
 }
 
-/** @internal Is `erase` for the dead jobs that have no dead letter any more. Below level 4, their history stays. */
-export async function eraseDead(home: Client, path: string, conditions: object, limit: number): Promise<number> {
-  try {
-    return await erase(home, path, { ...conditions, outcomes: ["dead"] }, limit);
-  } catch (error) {
-    if (toMillpondError(error).code === CANNOT_ERASE) return 0;
-    throw error;
-  }
+/** @internal Is `erase` for the dead jobs that have no dead letter any more. */
+export function eraseDead(home: Client, path: string, conditions: object, limit: number): Promise<number> {
+  return erase(home, path, { ...conditions, outcomes: ["dead"] }, limit);
 }

@@ -222,7 +222,7 @@ async function lookUp({ subscription }: Place, rows: Row[]): Promise<[Row, Summa
   return pairs;
 }
 
-/** A job may change between its listing and its lookup. Below level 6, a released one reads as retrying. */
+/** A job may change between its listing and its lookup. One released below level 6 reads as retrying. */
 function isStill(state: JobState, listed: ListedState | undefined): boolean {
   if (!listed) return state !== "unknown" && state !== "forgotten";
   return state === listed || (state === "retrying" && listed === "delayed");

@@ -26,7 +26,6 @@ export async function removeJobs(place: Place, selected: Selected, before: Date 
   const path = subscriptionPath(place.queue, place.subscription);
   const conditions = { tasks: selected.tasks, finished_before: before?.toISOString() };
   let removed = 0;
-  // The history goes first, because a cluster that is not upgraded yet refuses only that.
   if (outcomes.length > 0) {
     await checkBrokers(homesOf(place));
     for (const home of homesOf(place))

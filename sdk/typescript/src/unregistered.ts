@@ -65,8 +65,8 @@ export const MISFIT_WAIT_MS_MAX = 30_000;
 const MISFIT_WAITS_MAX = 124;
 
 /**
- * Returns how long a job that does not fit is to wait, or 0 once it has waited an hour for a deployment. Below feature
- * level 6 the broker does not say, so every earlier delivery that was no failure counts as such a wait.
+ * Returns how long a job that does not fit is to wait, or 0 once it has waited an hour for a deployment. The broker says
+ * so only for a task's job. Otherwise every earlier delivery that was no failure counts as such a wait.
  *
  * @internal
  */

@@ -1,11 +1,10 @@
 """A worker that states its queue's `task_order` starts although the broker refuses a part of its declaration."""
 
-import json
 import sys
 
 import pytest
 
-from harness import CLIENTS, wait_until
+from harness import CLIENTS
 from http_support import Api
 from sdk_support import environment
 
@@ -29,18 +28,6 @@ def start_ordered_worker(programs, language, lease_s, env):
     return programs.start(
         [*runner, ORDERED_WORKERS[language] % lease_s], env | {"NODE_PATH": str(CLIENTS / "node_modules")}
     )
-
-
-@pytest.mark.parametrize("language", ORDERED_WORKERS)
-def test_a_worker_creates_its_queue_although_the_feature_level_forbids_its_order(broker, proxy, programs, language):
-    text = "the settings of tasks need feature level 4; upgrade every member, and run `millpond cluster upgrade`"
-    refusal = 400, json.dumps({"code": 47, "class": "request_fatal", "message": text}).encode()
-    proxy.faults["run"] = [lambda forward: refusal if b"task_order" in proxy.last_body else forward()] * 10
-    worker = start_ordered_worker(programs, language, 7, environment(proxy))
-    wait_until(lambda: proxy.bodies("take"), 60)
-    assert len(proxy.faults["run"]) <= 8
-    assert Api(broker).ok("GET", "/v1/topics/tasks/subscriptions/run")["config"]["lease_ms"] == 7_000
-    assert worker.stop() == 0
 
 
 @pytest.mark.parametrize("language", ORDERED_WORKERS)

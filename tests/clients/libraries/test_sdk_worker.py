@@ -559,10 +559,10 @@ def test_differing_settings_and_a_token_that_may_only_consume_do_not_stop_a_work
 
 
 def test_a_worker_exits_with_the_cause_if_it_cannot_work(library, secured, proxy):
-    proxy.faults["whoami"] = [lambda forward: (200, b'{"allow": ["admin:*"], "cluster": false, "api_level": 5}')]
+    proxy.faults["whoami"] = [lambda forward: (200, b'{"allow": ["admin:*"], "cluster": false, "api_level": 6}')]
     workers = {
         "requires a token": library.start("work", {"MILLPOND_API": secured.url}),
-        "0.6.0 or later; upgrade the broker": library.work(proxy),
+        "0.7.0 or later, at feature level 7; upgrade the broker": library.work(proxy),
         "max_attempts": library.work(secured, settings={"max_attempts": 0}),
     }
     for cause, worker in workers.items():
@@ -570,10 +570,11 @@ def test_a_worker_exits_with_the_cause_if_it_cannot_work(library, secured, proxy
         assert cause in worker.output + worker.log
 
 
-def test_a_worker_runs_on_a_cluster_whose_feature_level_is_not_raised_yet(library, broker, proxy):
-    proxy.faults["whoami"] = [lambda forward: (200, b'{"allow": ["admin:*"], "cluster": true, "api_level": 5}')] * 100
-    publish(Api(broker).with_billing(), {"id": 1})
-    library.work(proxy).wait_for("end", id=1)
+def test_a_worker_refuses_a_cluster_below_feature_level_7(library, broker, proxy):
+    proxy.faults["whoami"] = [lambda forward: (200, b'{"allow": ["admin:*"], "cluster": true, "api_level": 6}')]
+    worker = library.work(proxy)
+    assert worker.wait() == 1
+    assert "at feature level 7" in worker.output + worker.log
 
 
 def test_a_settlement_that_exceeds_the_limit_of_the_broker_goes_without_its_text(library, broker, proxy):

@@ -4,8 +4,8 @@ from ._errors import UPGRADE, Error
 from ._http import Transport
 from ._messages import Fields
 
-API_LEVEL = 6
-"""The oldest that is supported, that of version 0.6.0. A cluster reports one less until it has feature level 6."""
+_API_LEVEL = 7
+"""The oldest that is supported, that of version 0.7.0. A cluster of that version reports it after `cluster upgrade`."""
 
 
 def whoami(transport: Transport, timeout_s: float) -> Fields:
@@ -16,5 +16,5 @@ def whoami(transport: Transport, timeout_s: float) -> Fields:
 
 def check_version(caller: Fields) -> None:
     """Raises unless the broker that gave this response to `/v1/whoami` is new enough."""
-    if caller.get("api_level", 1) < API_LEVEL - bool(caller.get("cluster")):
+    if caller.get("api_level", 1) < _API_LEVEL:
         raise Error(UPGRADE)

@@ -140,9 +140,8 @@ class Declarer:
             return
         if not isinstance(response, dict) or "notices" not in response:
             return
-        # A broker of 0.6.0 does not name its store.
         former = self._store_id
-        self._store_id = response.get("store_id", self._store_id)
+        self._store_id = response["store_id"]
         if former not in (None, self._store_id):
             self._start_over()
             return

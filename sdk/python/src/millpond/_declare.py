@@ -58,10 +58,10 @@ class TopicSpec(NamedTuple):
                 transport.request("PUT", path, body, deadline=deadline, stop=stop)
                 return []
             except Refused as error:
-                # The topic may exist with another history, and a cluster below feature level 3 has none.
+                # The topic may exist with another history.
                 if error.status == 403:
                     return _unapplied(path, self.settings, error)
-                if error.status != 400 and error.code != _ALREADY_EXISTS:
+                if error.code != _ALREADY_EXISTS:
                     raise
         return _create(transport, path, self.settings, deadline, stop)
 
@@ -141,14 +141,7 @@ class SubscriptionSpec(NamedTuple):
             # If this worker made it an ordinary topic, the broker would refuse the subscription that needs it.
             _wait_for_topic(transport, self.topic.name, deadline, stop)
         of_topic = self.topic.declare(transport, deadline, stop)
-        try:
-            return of_topic + _create(transport, self.path, self.settings, deadline, stop)
-        except Refused as error:
-            # The declaration warns if a cluster's feature level is too low for the setting.
-            if "task_order" not in self.settings or "feature level" not in str(error):
-                raise
-        settings = {name: value for name, value in self.settings.items() if name != "task_order"}
-        return of_topic + _create(transport, self.path, settings, deadline, stop)
+        return of_topic + _create(transport, self.path, self.settings, deadline, stop)
 
 
 def checked_concurrency(concurrency: int | None) -> int | None:

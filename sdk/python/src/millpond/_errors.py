@@ -8,7 +8,7 @@ from ._messages import Sent
 UNKNOWN_TOPIC = 40
 UNKNOWN_SUBSCRIPTION = 41
 MALFORMED = 48
-UPGRADE = "this library needs Millpond 0.6.0 or later; upgrade the broker"
+UPGRADE = "this library needs Millpond 0.7.0 or later, at feature level 7; upgrade the broker"
 
 
 class Error(Exception):

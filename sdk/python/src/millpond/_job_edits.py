@@ -11,7 +11,7 @@ from urllib.parse import unquote
 from ._client import Client
 from ._codec import to_json
 from ._declare import DEAD_HOOK
-from ._errors import Error, Refused
+from ._errors import Error
 from ._http import log, subscription_path
 from ._messages import Fields
 
@@ -23,8 +23,6 @@ OUTCOMES = {
 """The broker's outcomes for each state of a job that has finished and is not dead."""
 _NOT_DEAD = [outcome for outcomes in OUTCOMES.values() for outcome in outcomes]
 _POLL_S = 0.1
-_CANNOT_ERASE = 47
-"""The code with which a cluster below feature level 4 refuses to erase jobs."""
 
 
 def edit_job(home: Client, path: str, offset: int, edit: Fields) -> str:
@@ -99,10 +97,5 @@ def erase(home: Client, path: str, conditions: Fields, limit: int) -> int:
 
 
 def erase_dead(home: Client, path: str, conditions: Fields, limit: int) -> int:
-    """Is `erase` for the dead jobs that have no dead letter any more. Below level 4, their history stays."""
-    try:
-        return erase(home, path, conditions | {"outcomes": ["dead"]}, limit)
-    except Refused as error:
-        if error.code != _CANNOT_ERASE:
-            raise
-        return 0
+    """Is `erase` for the dead jobs that have no dead letter any more."""
+    return erase(home, path, conditions | {"outcomes": ["dead"]}, limit)

@@ -55,7 +55,7 @@ def reject(reason: str, **fields: object) -> Outcome:
 
 
 def keep_dead_letter() -> Outcome:
-    """Returns the success that leaves a dead letter in place. Below feature level 6, the broker knows only its text."""
+    """Returns the success that leaves a dead letter in place."""
     return reject("the hook on_dead has run", code=_KEEP_CODE)
 
 

@@ -40,7 +40,7 @@ def apply_limits(limits: TaskLimits, message: Fields) -> None:
 def misfit_wait_ms(message: Fields) -> int:
     """Returns how long a job that does not fit is to wait, or 0 once it has waited an hour for a deployment.
 
-    Below feature level 6 the broker does not say, so every earlier delivery that was no failure counts as such a wait.
+    Unless the broker says so, as it does for a task's job, each earlier delivery that was no failure counts as a wait.
     """
     if "misfit_wait_ms" in message:
         return int(message["misfit_wait_ms"])

@@ -24,7 +24,6 @@ export interface DeadJob extends Content {
   readonly parts?: PartCounts;
 }
 
-/** Below feature level 6, the broker knows only the text. */
 const KEEP: Settlement = { outcome: "reject", code: 0x4b45_4550, reason: "the hook onDead has run" };
 
 export function deadRoute(hook: (dead: DeadJob) => unknown): Route {

@@ -2,8 +2,7 @@
 
     ["millpond-typed", {"id": 7, "days": ["2030-01-02"]}, {"days": {"0": "date"}}]
 
-The types stand beside the data, so no dictionary of the user's can be taken for one. The payload is an array, because a
-worker of version 0.3.0 leaves that to a newer one. It would ignore a header, and pass a further field to `**kwargs`.
+The types stand beside the data, so no dictionary of the user's can be taken for one.
 """
 
 import dataclasses

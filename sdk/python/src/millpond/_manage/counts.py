@@ -23,7 +23,6 @@ class TaskCounts:
     running: int = 0
     delayed: int = 0
     retrying: int = 0
-    """Below feature level 5, it includes those that were released with a delay, or rescheduled."""
     dead: int = 0
 
     @property
@@ -83,12 +82,10 @@ def _tallies(place: Place, home: Client, states: frozenset[str], tasks: Tasks) -
         for state in states:
             yield from ({"task": Content(row.fields).task, state: 1} for row in rows_of(place, home, state, tasks))
         return
-    # The broker keeps no counts before a worker has registered. Below feature level 5, they have a rescheduled job as
-    # retrying, although it is listed as delayed. The other route is always exact, and scans only if it must.
-    own = [one for one in kept if tasks is None or one["task"] in tasks]
-    if kept and not (len(states & {"delayed", "retrying"}) == 1 and any(one["retrying"] for one in own)):
-        yield from own
+    if kept:
+        yield from (one for one in kept if tasks is None or one["task"] in tasks)
         return
+    # The broker keeps no counts before a worker has registered. The other route scans if it must.
     groups = filter_groups(tasks) if tasks else []
     queries = [{"filter": task_filter(group)} for group in groups] or [{}]
     for query, dead in product(queries, {"true" if state == "dead" else "false" for state in states}):

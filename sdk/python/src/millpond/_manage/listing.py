@@ -168,7 +168,7 @@ def _look_up(place: Place, rows: list[Row]) -> Iterator[tuple[Row, Fields]]:
 
 
 def _is_still(state: str, listed: str | None) -> bool:
-    """A job may change between its listing and its lookup. Below level 6, a released one reads as retrying."""
+    """A job may change between its listing and its lookup. One released below level 6 reads as retrying."""
     if listed is None:
         return state not in ("unknown", "forgotten")
     return state == listed or (state, listed) == ("retrying", "delayed")

@@ -33,7 +33,6 @@ def remove_jobs(place: Place, selection: Selection, before: datetime | None) -> 
     conditions: Fields = {} if selection.tasks is None else {"tasks": selection.tasks}
     if before:
         conditions["finished_before"] = before.astimezone(UTC).isoformat()
-    # The history goes first, because a cluster that is not upgraded yet refuses only that.
     if outcomes:
         check_brokers(place)
         for home in place.clients:

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from uuid import uuid4
 
-from .._api_level import API_LEVEL, whoami
 from .._clock import now
 from .._codec import to_json
 from .._declare import SubscriptionSpec, TaskLimits
@@ -45,7 +44,7 @@ class Registration:
     stated_slots: int = 0
     ignores_except_tasks: bool = False
     states_all: bool | None = None
-    """Whether it also states the tasks that are on demand. It is None until a broker may have room for them."""
+    """Whether it also states the tasks that are on demand. It is None until it has such a task."""
 
     @property
     def has_unstated(self) -> bool:
@@ -241,10 +240,8 @@ class Registrar:
         return has_forgotten
 
     def _state_all_if_possible(self) -> None:
-        """Below feature level 6, names that never have a job would use up the room of those that do."""
-        undecided = [queue for queue in self._queues if queue.states_all is None and queue.has_unstated]
-        if undecided and whoami(self._transport, _TIMEOUT_S)["api_level"] >= API_LEVEL:
-            for queue in undecided:
+        for queue in self._queues:
+            if queue.states_all is None and queue.has_unstated:
                 queue.states_all = len(queue.spec.tasks or ()) <= _STATED_MAX
                 queue.stated = None
 

@@ -33,8 +33,8 @@ The rest of this file handles five cases:
 - A retry repeats the call of a stored message. The call replaces that *stored copy* if their contents and *positions*
   are equal, so it is sent once. A position is a digest of the enclosing step's name and of the values that the run has
   read or saved. It keeps equal messages of different steps, or of different rounds of a loop, apart.
-- A retry skips a call that rule 1 expects it to repeat, like the charge. A short digest of each such message is stored,
-  its *fingerprint*, so that the worker can warn of those that the ack leaves out (`_left_out`).
+- A retry does not repeat a message without an owner, for example because the charge now has another price. The worker
+  then warns (`_left_out`). To notice this, each step and save stores a short digest, a *fingerprint*, of such messages.
 - The messages do not fit beside the job's values. An *overflow record* then has their count and a digest, and a retry
   that does not make them all again fails the job.
 

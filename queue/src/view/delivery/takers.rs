@@ -77,7 +77,7 @@ impl Queue {
         })
     }
 
-    /// Returns whether an attempt is a message's last even without its task's limit. A worker of version 0.3.0 applies
+    /// Returns whether an attempt is a message's last even without its task's limit. A worker that cannot register applies
     /// that limit itself, and reports the job as rejected, only if the broker does not call the attempt the last.
     #[must_use]
     pub fn is_last_without_task(&self, id: SubscriptionId, offset: Offset) -> bool {

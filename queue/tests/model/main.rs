@@ -21,6 +21,7 @@
 //! `rules::causes` knows which messages may be removed (I25),
 //! and `rules::history` for how long finished ones must be remembered.
 //! `lanes` has a world and an oracle of its own, for filters, order by key, fair sharing and priorities (I21 to I24).
+//! `old_levels` needs no model: it replays recorded logs.
 //!
 //! # Replaying a failure
 //!
@@ -44,6 +45,7 @@ mod editing;
 mod expiring;
 mod inputs;
 mod lanes;
+mod old_levels;
 mod ops;
 mod parking;
 mod reset;

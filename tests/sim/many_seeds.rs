@@ -58,7 +58,7 @@ fn worlds_with(counter: &str) -> Wanted {
         "outages_recovered" => |plan| plan.flow.is_some() && plan.takers.is_empty(),
         "keys_unblocked" => |plan| plan.lanes.is_some(),
         "moves" => |plan| plan.is_sqs_queue,
-        "task_nights_across_upgrade" | "task_clocks_stopped_by_release" => LASTING,
+        "task_nights_in_outage" | "task_clocks_stopped_by_release" => LASTING,
         name if name.starts_with("overlap_") => |plan| plan.overlap() != Overlap::Never,
         name if name.starts_with("task_") => TASKS,
         _ => ANY,

@@ -123,11 +123,10 @@ counts! {
         reordered_while_running,
         outage_errors_free,
         outage_errors_charged,
-        /// Outage errors at level 5 of jobs that had one at level 4.
-        outages_across_upgrade,
-        /// Starts of failing jobs that had been due for a second, and those of jobs that had failed at level 5.
+        /// Raises of the level from 7 while jobs were unfinished.
+        upgrades_in_use,
+        /// Starts of failing jobs that had been due for a second.
         nights_in_outage,
-        nights_across_upgrade,
         clocks_stopped_by_release,
         clocks_stopped_by_save,
         /// Comparisons of the demand with takes that got jobs.

@@ -63,8 +63,8 @@ pub struct GroupRequest {
 pub enum Event {
     /// The broker has started, or a leader epoch has begun.
     Restarted,
-    /// The feature level has reached this one, which is at least 5.
-    Upgraded(u32),
+    /// The feature level has reached the newest one.
+    Upgraded,
     /// The events since the last such event have shared a commit.
     Committed {
         is_sorted: bool,

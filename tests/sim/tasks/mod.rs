@@ -226,8 +226,7 @@ impl World {
     /// Returns the feature level to which a single broker upgrades at its start, and a cluster at once.
     pub(crate) fn level(&self) -> u32 {
         match &self.plan.tasks {
-            Some(plan) if self.now < plan.upgrade_at_us => plan.first_level.number(),
-            _ if std::env::var_os("MILLPOND_SIM_RECORD").is_some() => Level::Holds.number(),
+            Some(plan) if self.now < plan.upgrade_at_us => Level::Holds.number(),
             _ => Level::NEWEST.number(),
         }
     }

@@ -17,7 +17,6 @@ use millpond_protocol::call::{
 use millpond_protocol::control::{MessageState, RedriveTarget};
 use millpond_protocol::rules::{SubscriptionRules, TaskOrder, TopicRules};
 use millpond_protocol::{Offset, Sequence, StartAt, TopicConfig};
-use millpond_queue::Level;
 
 use super::event::{JobNo, Place};
 use super::plan::{TASKS, idle_target, rate, target};
@@ -91,8 +90,6 @@ impl OnCall {
             14 => edit(EditAction::Cancel, recent as JobNo),
             15 => edit(EditAction::RunNow, pick(tasks, MessageState::Scheduled, rng)?),
             16 => redrive(RedriveTarget::Subscription),
-            // Excuse: level 4.
-            _ if !tasks.witness.queue.has_level(Level::Outages) => return None,
             17..19 => edit(EditAction::RunAgain, pick(tasks, MessageState::Acked, rng)?),
             19..23 => {
                 self.cancelled = pick(tasks, MessageState::Leased, rng);

@@ -6,7 +6,6 @@ use millpond_broker::shard::io::Target;
 use millpond_protocol::SubscriptionConfig;
 use millpond_protocol::policy::Jitter;
 use millpond_protocol::rules::{SubscriptionRules, TaskOrder};
-use millpond_queue::Level;
 
 use super::policy::{Policy, Rate};
 use crate::plan::Plan;
@@ -41,9 +40,8 @@ pub struct TasksPlan {
     /// Typical delay between the operator's commands, in microseconds.
     pub command_us: u64,
     pub outages: Vec<Outage>,
-    /// The world stays at `first_level` until this time, in microseconds.
+    /// The world stays at level 7 until this time, in microseconds.
     pub upgrade_at_us: u64,
-    pub first_level: Level,
     /// The workers take no job in this period.
     pub night_us: Range<u64>,
     /// Some jobs poll by releasing themselves, and some run for long and save their positions.
@@ -109,14 +107,7 @@ impl TasksPlan {
         self.outages =
             Vec::from_iter(periods.map(|(task, during_us)| Outage { task, during_us, one_in }));
         if rng.percent(40) {
-            // The checkers of groups and of coalescing know only the newest rules.
-            self.has_groups = false;
-            self.coalesce_percent = 0;
-            self.first_level = Level::Outages;
-            self.upgrade_at_us = rng.between(dusk_us, self.night_us.end);
-        } else if self.upgrade_at_us == 0 && rng.percent(25) {
             self.upgrade_at_us = rng.between(dusk_us / 2, chaos_us);
-            self.first_level = *rng.pick(&[Level::Failures, Level::Holds]);
         }
     }
 
@@ -157,7 +148,6 @@ impl TasksPlan {
             command_us: *rng.pick(&[20_000, 50_000, 300_000]),
             upgrade_at_us: rng.between(chaos_us / 4, chaos_us / 2) * u64::from(rng.percent(25)),
             has_groups: rng.percent(50),
-            first_level: Level::Tasks,
             night_us: 0..0,
             has_lasting_jobs: false,
         }

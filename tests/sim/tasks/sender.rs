@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::BytesMut;
 use millpond_broker::shard::io::{Done, Output, Stored};
 use millpond_protocol::{Message, Sequence};
-use millpond_queue::Level;
 
 use super::event::{JobNo, SendOptions};
 use super::plan::{PLAIN_TASK, TASKS, TasksPlan};
@@ -92,10 +91,7 @@ impl TaskClient for Sender {
 impl Sender {
     /// Repeats the earlier requests. Returns whether it has also made a new one.
     fn start_groups(&mut self, tasks: &mut Tasks, cx: &mut ClientContext<'_>) -> bool {
-        // The few that come before the upgrade must be refused.
-        let has_level = tasks.witness.queue.has_level(Level::Outages);
-        let is_wanted = cx.rng.percent(if has_level { 60 } else { 5 });
-        let new = is_wanted.then(|| Trees::start(tasks, cx.rng)).flatten();
+        let new = cx.rng.percent(60).then(|| Trees::start(tasks, cx.rng)).flatten();
         let is_new = new.is_some();
         for trees in self.to_repeat.drain(..).chain(new) {
             let call = TaskCall::StartGroup(Box::new(trees.encoded.clone()));

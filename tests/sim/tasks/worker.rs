@@ -12,7 +12,7 @@ use millpond_protocol::SubscriptionId;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::control::{LeaseName, RejectKind};
-use millpond_queue::{LeaseKind, Level, Registration, Settlement};
+use millpond_queue::{LeaseKind, Registration, Settlement};
 
 use super::event::job_of;
 use super::plan::target;
@@ -178,7 +178,7 @@ impl Worker {
             // A save at the end races with the settlement.
             let times = [cx.now, cx.now + run_us / 2, run.ends_at].into_iter();
             run.saves_at.extend(times.filter(|_| cx.rng.percent(25)));
-            if run.settlement == Settlement::Ack && tasks.witness.queue.has_level(Level::Outages) {
+            if run.settlement == Settlement::Ack {
                 run.outputs = match tasks.checker.groups.is_part(job_of(lease)) {
                     true if cx.rng.percent(30) => Trees::join(tasks, cx.rng),
                     _ if cx.rng.percent(3) => Trees::start(tasks, cx.rng),
@@ -294,9 +294,7 @@ impl Run {
             self.settlement = Settlement::Release { delay_ms };
         } else if send.is_multiple_of(7) {
             self.ends_at = cx.now + cx.rng.between(300_000, 1_500_000);
-            if tasks.witness.queue.has_level(Level::Outages) {
-                self.saves_at.extend((cx.now..self.ends_at).step_by(400_000).skip(1));
-            }
+            self.saves_at.extend((cx.now..self.ends_at).step_by(400_000).skip(1));
         }
     }
 }

@@ -84,8 +84,7 @@ impl Checker {
     /// Returns whether a job with the options `job` gets all that a send has asked for, under the present settings.
     fn honors(&self, job: SendOptions, send: SendOptions) -> bool {
         let uses_keys = self.rules.is_ordered() || self.rules.is_fair();
-        // Excuse: level 4.
-        (self.attempts_of(job) >= self.attempts_of(send) || !self.is_upgraded)
+        self.attempts_of(job) >= self.attempts_of(send)
             && job.backoff_ms == send.backoff_ms
             && (job.priority >= send.priority || self.rules.priorities != Some(true))
             && (job.key == send.key || !uses_keys)

@@ -17,7 +17,7 @@ pub(super) struct Task {
     pub policy: Option<Policy>,
     /// The keys whose jobs have had an outage error.
     pub failed_keys: BTreeSet<Option<u8>>,
-    /// Its last failure at level 7 while it, or one of its keys, may have been held.
+    /// Its last failure while it, or one of its keys, may have been held.
     pub probed_at: u64,
     is_paused: bool,
     rate_override: Option<Rate>,

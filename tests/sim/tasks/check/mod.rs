@@ -104,10 +104,6 @@ pub struct Checker {
     saved: BTreeMap<JobNo, Vec<SavedValue>>,
     turn: Turn,
     now: u64,
-    /// The feature level is at least 5.
-    is_upgraded: bool,
-    has_level_6: bool,
-    has_level_7: bool,
     /// The open commit has changed settings, or has had a seek.
     is_reconfigured: bool,
     pub counts: TaskCounts,
@@ -172,10 +168,9 @@ impl Checker {
             Event::Restarted => {
                 self.runs.values_mut().for_each(|run| run.spans_restart = true);
             }
-            Event::Upgraded(level) => {
-                self.is_upgraded = true;
-                self.has_level_6 = level >= 6;
-                self.has_level_7 = level >= 7;
+            Event::Upgraded => {
+                let is_in_use = self.unfinished().next().is_some();
+                self.counts.upgrades_in_use += u64::from(is_in_use);
             }
             Event::Committed { is_sorted } => {
                 self.check_turns(is_sorted)?;
@@ -260,7 +255,7 @@ impl Checker {
             Event::Released { lease, is_own } => {
                 self.runs.remove(&lease);
                 self.skip_working_time(job_of(lease));
-                if is_own && self.has_level_6 {
+                if is_own {
                     let had_clock = self.jobs[job_of(lease)].attempts.stop_clock();
                     self.counts.clocks_stopped_by_release += u64::from(had_clock);
                 }
@@ -316,8 +311,7 @@ impl Checker {
         );
         self.counts.parts_cancelled_with_follow_up += u64::from(!is_asked);
         for (lease, run) in &mut self.runs {
-            // Excuse: level 5.
-            if job_of(*lease) == job && !run.is_settled && (is_cancelled || self.has_level_6) {
+            if job_of(*lease) == job && !run.is_settled {
                 self.counts.cancelled_while_running += 1;
                 run.is_cancelled = true;
             }

@@ -33,8 +33,6 @@ pub(super) struct Attempts {
     held_us: u64,
     /// When a resume restarted that clock.
     resumed_at: Option<u64>,
-    has_failed_before_upgrade: bool,
-    has_failed_below_level_6: bool,
     /// The reason for which its last failure must make it a dead letter.
     pub doom: Option<DeadReason>,
 }
@@ -56,7 +54,7 @@ impl Checker {
 
     /// Takes the time for which a job that starts has been due off its clock.
     pub(super) fn skip_untried_time(&mut self, no: JobNo, due: Option<u64>) {
-        if let Some(due) = due.filter(|_| self.has_level_6) {
+        if let Some(due) = due {
             // Excuse: held wait.
             let held_us = self.tasks[self.jobs[no].options.task].probed_at.saturating_sub(due);
             let held_us = held_us.min(self.outage_max_us(no) / WAIT_PARTS_OF_MAX);
@@ -65,8 +63,6 @@ impl Checker {
             let untried_us = self.now.saturating_sub(due);
             let is_night = job.failing_since.is_some() && untried_us >= 1_000_000;
             self.counts.nights_in_outage += u64::from(is_night);
-            self.counts.nights_across_upgrade +=
-                u64::from(is_night && job.has_failed_below_level_6);
             job.skip(untried_us);
         }
     }
@@ -74,9 +70,7 @@ impl Checker {
     /// Likewise for the rest of a long run, which has just ended.
     pub(super) fn skip_working_time(&mut self, no: JobNo) {
         let job = &mut self.jobs[no].attempts;
-        if self.has_level_6 {
-            job.skip(self.now.saturating_sub(job.started_at + COUNTED_RUN_US));
-        }
+        job.skip(self.now.saturating_sub(job.started_at + COUNTED_RUN_US));
     }
 
     pub(super) fn failed(&mut self, lease: LeaseName, failure: Failure) -> Checked {
@@ -98,8 +92,7 @@ impl Checker {
             options.task != PLAIN_TASK || !failure.is_task_held,
             "a task without outage errors is held"
         );
-        let may_be_held = failure.is_task_held || self.rules.is_fair();
-        if self.has_level_7 && may_be_held {
+        if failure.is_task_held || self.rules.is_fair() {
             self.tasks[options.task].probed_at = self.now;
         }
         self.skip_working_time(no);
@@ -138,12 +131,6 @@ impl Checker {
             );
         }
         failed_keys.insert(key);
-        // Excuse: level 4.
-        if !self.is_upgraded {
-            job.has_failed_before_upgrade = true;
-            return Ok(());
-        }
-        job.has_failed_below_level_6 |= !self.has_level_6;
         let (shortest, longest) = job.fail_in_outage(self.now).into_inner();
         require!(
             OutageIsFree,
@@ -157,7 +144,6 @@ impl Checker {
         );
         self.counts.outage_errors_free += u64::from(is_free);
         self.counts.outage_errors_charged += u64::from(!is_free);
-        self.counts.outages_across_upgrade += u64::from(job.has_failed_before_upgrade);
         Ok(())
     }
 
@@ -205,8 +191,6 @@ impl Checker {
         let (first_ms, longest_ms) = self.policy_of(no).backoff_ms;
         let is_free = failure.attempts_used == job.attempts.used;
         let wait_ms = match job.options.backoff_ms {
-            // Excuse: level 4.
-            _ if is_free && !self.is_upgraded => 0,
             Some(own_ms) => own_ms,
             None if is_free => first_ms,
             None => longest_ms.min(first_ms << job.attempts.used),

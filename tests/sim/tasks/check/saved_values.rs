@@ -29,7 +29,7 @@ impl Checker {
         let values = self.saved.entry(job).or_default();
         let old = values.iter_mut().find(|old| old.name == value.name);
         let has_changed = old.as_ref().is_none_or(|old| old.json != value.json);
-        if value.is_step && old.is_none() || has_changed && self.has_level_6 {
+        if has_changed {
             let had_clock = self.jobs[job].attempts.stop_clock();
             self.counts.clocks_stopped_by_save += u64::from(had_clock);
         }

@@ -55,9 +55,6 @@ pub struct SeenJob {
 impl Witness {
     pub fn new(store_id: [u8; 16]) -> Self {
         let seed = u128::from_le_bytes(store_id) as u64;
-        if std::env::var_os("MILLPOND_SIM_RECORD").is_some() {
-            eprintln!("store {}", hex::encode(store_id));
-        }
         let mut queue = Queue::new(Options { seed, ..Options::default() });
         queue.set_store_id(&store_id);
         queue.keep_journal(true);
@@ -78,18 +75,6 @@ impl Witness {
 
     /// Applies a record, and returns its events.
     pub fn apply(&mut self, place: RecordId, at: Timestamp, record: &Record<'_>) -> Vec<Event> {
-        if std::env::var_os("MILLPOND_SIM_RECORD").is_some() {
-            let mut body = Vec::new();
-            record.encode(&mut body);
-            let body = hex::encode(body);
-            eprintln!(
-                "record {} {} {} {} {body}",
-                place.index.0,
-                place.record,
-                at.0,
-                record.kind()
-            );
-        }
         let may_fail = matches!(record.unnamed(), Record::SettleTaken(_) | Record::TimedOut(_));
         let held = Vec::from_iter((0..TASKS.len()).filter(|task| may_fail && self.is_held(*task)));
         let asked = self.asked_by(record);
@@ -201,9 +186,7 @@ impl Witness {
         match (record.unnamed(), outcome) {
             (_, Applied::Error(_)) => Vec::new(),
             (Record::Start { .. }, _) => vec![Event::Restarted],
-            (Record::Level(level), _) if *level >= Level::Outages.number() => {
-                vec![Event::Upgraded(*level)]
-            }
+            (Record::Level(level), _) if *level == Level::NEWEST.number() => vec![Event::Upgraded],
             (Record::WithRules(_), _) => {
                 let rules = self.ids().and_then(|(_, id)| self.queue.subscription_rules(id));
                 Vec::from_iter(rules.map(|rules| Event::Configured(Box::new(rules.clone()))))

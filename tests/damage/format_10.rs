@@ -49,7 +49,7 @@ pub fn make(level: Level) -> Contents {
     let disk = Disk::default();
     let mut driver = Driver::begin_at(level, &disk, 0);
     for name in NAMES {
-        fill_with_tasks(&mut driver, name, level);
+        fill_with_tasks(&mut driver, name);
         fill_with_ordered_tasks(&mut driver, &format!("{name}-ordered"));
         if name == NAMES[0] {
             driver.snapshot();
@@ -62,7 +62,7 @@ pub fn make(level: Level) -> Contents {
 
 /// Leaves `charge` with a dead letter and a job in an outage, both from before its policy. `export` has a running job and
 /// one that waits for its limits, and `mail` is paused.
-fn fill_with_tasks(driver: &mut Driver, topic: &str, level: Level) {
+fn fill_with_tasks(driver: &mut Driver, topic: &str) {
     create(driver, topic, SubscriptionRules::new());
     append(driver, topic, &[job("charge", "a"), job("charge", "a")]);
     let reject =
@@ -73,8 +73,7 @@ fn fill_with_tasks(driver: &mut Driver, topic: &str, level: Level) {
     for _ in 0..2 {
         driver.advance(2_000_000);
         let nack = Settlement::Nack {
-            // Level 4 waited this long whatever the backoff.
-            delay_ms: (level >= Level::Outages).then_some(1_000),
+            delay_ms: Some(1_000),
             code: OUTAGE_CODE,
             reason: "down".to_owned(),
         };

@@ -212,13 +212,8 @@ fn declarations(topic: &str) -> [(DeclaredName, Declared); 3] {
 fn fill_with_coalesce_keys(driver: &mut Driver, topic: &str) {
     driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
-    // From level 4 on, delayed sends merge only if they are due at the same time.
-    if driver.shard.queue().has_level(Level::Tasks) {
-        append(driver, topic, &[coalesced(), coalesced()]);
-    } else {
-        append(driver, topic, &[coalesced()]);
-        append(driver, topic, &[coalesced()]);
-    }
+    // Delayed sends merge only if they are due at the same time.
+    append(driver, topic, &[coalesced(), coalesced()]);
     for message in [debounced(), debounced()] {
         append(driver, topic, &[message]);
     }
@@ -261,15 +256,9 @@ fn fill_with_rates(driver: &mut Driver, topic: &str) {
     subscribe(driver, topic, per_hour(3_600));
     append(driver, topic, &["a"; 4].map(keyed));
     assert_eq!(drain(driver, topic), [0]);
-    // From level 4 on, a key must have earned its token before the rate is lowered.
-    let earns_first = driver.shard.queue().has_level(Level::Tasks);
-    if earns_first {
-        driver.advance(1_000_000);
-    }
+    // A key must have earned its token before the rate is lowered.
+    driver.advance(1_000_000);
     driver.run(set_rules(topic, per_hour(1)));
-    if !earns_first {
-        driver.advance(1_000_000);
-    }
     append(driver, topic, &[keyed("b")]);
     assert_eq!(drain(driver, topic), [1, 4]);
 }

@@ -1,7 +1,7 @@
 //! Builds the golden store: a small, deterministic data directory that a real shard writes.
 //!
 //! It contains:
-//! - two packed segments (a compacted one below feature level 3), and sealed segments before, between and after two snapshots;
+//! - two packed segments, and sealed segments before, between and after two snapshots;
 //! - an open segment whose last entry is not confirmed;
 //! - a manifest that records startups, cuts, snapshots, a compaction and a removal;
 //! - finished, unfinished and delayed messages, pending retries, dead letters, a redrive, the deduplication state of

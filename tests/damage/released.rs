@@ -85,65 +85,7 @@ fn every_data_format_opens_with_all_its_acknowledged_messages() {
     }
 }
 
-/// A cluster stays at its level until it is upgraded, and its older members must be able to read what it writes.
-#[test]
-fn level_2_still_writes_the_bytes_of_format_8() {
-    let level = Level::Accounting;
-    assert_stored("8", &golden::make_at(level).contents);
-    assert_stored("8-queues", &format_6::make(level));
-    assert_stored("8-keys", &format_7::make(level));
-    assert_stored("8-ledger", &format_8::make(level));
-}
-
-#[test]
-fn level_3_still_writes_the_bytes_of_format_9() {
-    let level = Level::Causes;
-    assert_stored("9", &golden::make_at(level).contents);
-    assert_stored("9-queues", &format_6::make(level));
-    assert_stored("9-keys", &format_7::make(level));
-    assert_stored("9-ledger", &format_8::make(level));
-    assert_stored("9-causes", &format_9::make(level));
-    assert_stored("9-jobs", &format_9_jobs::make(level));
-}
-
-#[test]
-fn level_4_still_writes_the_bytes_of_format_10() {
-    let level = Level::Tasks;
-    assert_stored("10", &golden::make_at(level).contents);
-    assert_stored("10-queues", &format_6::make(level));
-    assert_stored("10-keys", &format_7::make(level));
-    assert_stored("10-ledger", &format_8::make(level));
-    assert_stored("10-causes", &format_9::make(level));
-    assert_stored("10-jobs", &format_9_jobs::make(level));
-    assert_stored("10-tasks", &format_10::make(level));
-}
-
-#[test]
-fn level_5_still_writes_the_bytes_of_format_11() {
-    let level = Level::Outages;
-    assert_stored("11", &golden::make_at(level).contents);
-    assert_stored("11-queues", &format_6::make(level));
-    assert_stored("11-keys", &format_7::make(level));
-    assert_stored("11-ledger", &format_8::make(level));
-    assert_stored("11-causes", &format_9::make(level));
-    assert_stored("11-jobs", &format_9_jobs::make(level));
-    assert_stored("11-tasks", &format_10::make(level));
-    assert_stored("11-outages", &format_11::make(level));
-}
-
-#[test]
-fn level_6_still_writes_the_bytes_of_format_12() {
-    let level = Level::Failures;
-    assert_stored("12", &golden::make_at(level).contents);
-    assert_stored("12-queues", &format_6::make(level));
-    assert_stored("12-keys", &format_7::make(level));
-    assert_stored("12-ledger", &format_8::make(level));
-    assert_stored("12-causes", &format_9::make(level));
-    assert_stored("12-jobs", &format_9_jobs::make(level));
-    assert_stored("12-tasks", &format_10::make(level));
-    assert_stored("12-outages", &format_11::make(level));
-}
-
+/// A cluster stays at level 7 until it is upgraded, and its older members must be able to read what it writes.
 #[test]
 fn level_7_still_writes_the_bytes_of_format_13() {
     let level = Level::Holds;

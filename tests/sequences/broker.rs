@@ -32,7 +32,6 @@ pub struct Settings {
 
 #[derive(Copy, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Variant {
-    pub level: u32,
     pub has_small_steps: bool,
 }
 
@@ -100,7 +99,6 @@ async fn serve() -> Result<()> {
         config.disk.soft_bytes = config.disk.hard_bytes;
         builder.api_mut().listen = Some(settings.api);
         builder.push_mut().allow = vec![settings.push_origin];
-        builder.cluster_mut().level_max = settings.variant.level;
         if settings.variant.has_small_steps {
             builder.table_bytes(TABLE_BYTES).manual_clock()
         } else {

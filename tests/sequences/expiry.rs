@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{join, join_all};
-use millpond_queue::Level;
 use serde_json::{Value, json};
 
 use crate::broker::Variant;
@@ -43,7 +42,7 @@ struct Instance {
 
 #[tokio::test]
 async fn idle_subscriptions_expire_on_time_and_cost_only_their_own_messages() {
-    let variant = Variant { level: Level::NEWEST.number(), has_small_steps: true };
+    let variant = Variant { has_small_steps: true };
     let mut world = World::start(variant).await.unwrap();
     let first = crate::number("MILLPOND_SEQUENCES_SEED", 0) as u64;
     let sequences = Vec::from_iter((first..first + 4).map(|seed| {

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{join, join_all};
-use millpond_queue::Level;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -33,7 +32,7 @@ struct Operator {
 
 #[tokio::test]
 async fn a_group_survives_random_repairs() {
-    let variant = Variant { level: Level::NEWEST.number(), has_small_steps: true };
+    let variant = Variant { has_small_steps: true };
     let mut world = World::start(variant).await.unwrap();
     let first = crate::number("MILLPOND_SEQUENCES_SEED", 0) as u64;
     let sequences = Vec::from_iter((first..first + 12).map(|seed| {

@@ -48,7 +48,6 @@ mod http;
 mod jobs;
 mod listing;
 mod lookups;
-mod old_rules;
 mod operations;
 mod outcomes;
 mod promises;
@@ -59,6 +58,7 @@ mod receiver;
 mod remedies;
 mod reports;
 mod runner;
+mod sabotage;
 mod scenario;
 mod sequence;
 mod settings;
@@ -73,7 +73,6 @@ use std::env::var;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use millpond_queue::Level;
 
 use self::broker::Variant;
 use self::features::Feature;
@@ -122,7 +121,7 @@ async fn run(sequences: Vec<Sequence>) -> (Vec<Verdict>, Vec<Verdict>) {
         sequences.into_iter().partition(|it| it.seed.is_multiple_of(USUAL_STEPS_EVERY));
     let worlds =
         [(&small, true), (&usual, false)].into_iter().flat_map(|(sequences, has_small_steps)| {
-            let variant = Variant { level: Level::NEWEST.number(), has_small_steps };
+            let variant = Variant { has_small_steps };
             sequences.chunks(WORLD_SIZE).map(move |some| runner::run(some, variant))
         });
     let mut worlds = stream::iter(worlds).buffer_unordered(WORLDS_AT_ONCE);

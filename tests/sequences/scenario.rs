@@ -55,6 +55,9 @@ pub async fn run(
             user.dice = Dice::new(seed, &name);
             let had_effect = Box::pin(operation.run(user)).await.context(name)?;
             coverage.operations.push((operation, had_effect));
+            if let Some(sabotage) = sequence.sabotage {
+                sabotage.run(user).await?;
+            }
         }
     }
     user.dice = Dice::new(seed, "end");

@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use crate::dice::Dice;
 use crate::features::Feature;
 use crate::operations::Operation;
+use crate::sabotage::Sabotage;
 use crate::world::Stop;
 
 pub const STEPS: usize = 80;
@@ -25,6 +26,8 @@ pub struct Sequence {
     pub features: Vec<Feature>,
     /// The operations with their places, which have gaps once the sequence is shrunk.
     pub steps: Vec<(usize, Operation)>,
+    /// It follows each operation. Only the tests of the checks have one.
+    pub sabotage: Option<Sabotage>,
 }
 
 /// Returns how the broker is restarted at a step. These places are the same in all sequences, which share the broker.
@@ -74,7 +77,7 @@ impl Sequence {
             _ => (step, weighted[dice.below(weighted.len())]),
         };
         let steps = (0..STEPS).map(draw).collect();
-        Self { seed, features, steps }
+        Self { seed, features, steps, sabotage: None }
     }
 
     /// Parses `SEED`, or `SEED:FEATURE+FEATURE:STEP,STEP` for a part of that seed's sequence.

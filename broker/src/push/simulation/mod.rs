@@ -188,22 +188,26 @@ fn check_all(results: impl Iterator<Item = Result<(), String>>) {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn push_serves_generated_receivers() {
     check_all(generated().map(|receiver| check_push(&receiver)));
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn a_task_serves_generated_receivers() {
     check_all(generated().map(|it| check_task(&Receiver::generate_for_task(it.seed))));
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn limiters_dead_servers_and_crowds_of_bad_jobs_kill_no_job() {
     let seeds = [8, 11, 42, 233, 5057, 5131, 9019, 9099, 31067].into_iter();
     check_all(seeds.map(|seed| check_task(&Receiver::generate(seed))));
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn a_batch_of_bad_messages_or_a_dead_server_stops_no_others() {
     let batch = |length| {
         let first = 50;
@@ -229,11 +233,13 @@ fn a_batch_of_bad_messages_or_a_dead_server_stops_no_others() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn unlucky_messages_do_not_wait_behind_a_batch_of_bad_ones() {
     check_all([check_push(&Receiver::generate(16))].into_iter());
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn a_slow_limiter_gets_no_flood_of_retries() {
     let receiver = Receiver {
         capacity: Capacity::Concurrency { max: 2, status: 503 },
@@ -246,21 +252,25 @@ fn a_slow_limiter_gets_no_flood_of_retries() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn no_healthy_message_dies_before_slow_retries_have_succeeded() {
     check_all([17, 119].into_iter().map(|seed| check_push(&Receiver::generate(seed))));
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn an_outage_kills_no_message_that_has_failed_before_it() {
     check_all([21, 31].into_iter().map(|seed| check_push(&Receiver::generate(seed))));
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn hanging_messages_leave_the_others_half_of_the_receiver() {
     check_all([25, 26].into_iter().map(|seed| check_push(&Receiver::generate(seed))));
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn a_single_timeout_among_successes_costs_no_attempt() {
     let receiver = Receiver {
         gap_s: 2.0,
@@ -272,21 +282,25 @@ fn a_single_timeout_among_successes_costs_no_attempt() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn a_dead_server_beside_a_limiter_does_not_keep_slowing_push() {
     check_all([check_push(&Receiver::generate(5107))].into_iter());
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn dead_servers_do_not_keep_the_pace_of_fair_keys_slow() {
     check_all([check_push(&Receiver::generate(9075))].into_iter());
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn a_bad_batch_does_not_hide_that_a_server_hangs() {
     check_all([check_push(&Receiver::generate(9087))].into_iter());
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn quick_failures_do_not_wait_behind_requests_that_hung() {
     check_all([check_push(&Receiver::generate(30273))].into_iter());
 }

@@ -174,6 +174,7 @@ fn rows() -> Vec<Row> {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn push_serves_the_table_of_receivers() {
     let chosen = std::env::var("MILLPOND_RECEIVER_ROWS").ok();
     let step = if chosen.is_some() { 1 } else { SAMPLE_EVERY };
@@ -198,6 +199,7 @@ fn assert_done_within(row: Row, limit_s: f64) {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn an_outage_kills_no_backlog_although_the_application_responds() {
     for status in [400, 404, 500, 524, 530] {
         let row = Row::parallel(Failing::Everything, Late(status), 0.2);
@@ -206,6 +208,7 @@ fn an_outage_kills_no_backlog_although_the_application_responds() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn messages_that_get_413_or_422_use_up_their_attempts_and_free_their_keys() {
     for status in [413, 422] {
         for keys in [Keys::FewOrdered(5), Keys::FewOrdered(20), Keys::Fair(5), Keys::None] {
@@ -216,6 +219,7 @@ fn messages_that_get_413_or_422_use_up_their_attempts_and_free_their_keys() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn messages_that_get_422_after_an_outage_free_their_keys() {
     let row = Row::parallel(Failing::BatchOfSixty, Late(422), 0.2);
     let outages = vec![(0.1..OUTAGE_S, Prompt(503))];
@@ -226,6 +230,7 @@ fn messages_that_get_422_after_an_outage_free_their_keys() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn one_message_that_gets_500_dies_as_soon_as_its_backoff_allows() {
     let lone = Row::parallel(Failing::LoneMessage, Late(500), 0.2);
     assert_eq!(lone.outcome().requests, 3);
@@ -234,12 +239,14 @@ fn one_message_that_gets_500_dies_as_soon_as_its_backoff_allows() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn messages_that_hang_do_not_throttle_a_parallel_receiver() {
     assert_done_within(Row::parallel(Failing::BatchOfSixty, Hang, 7.5), 600.0);
     assert_done_within(Row::parallel(Failing::TwoInThree, Hang, 13.0), 600.0);
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn a_receiver_that_slows_down_under_load_keeps_its_small_window() {
     for capacity in [Capacity::Workers(1), Capacity::Shared] {
         let row = Row { capacity, ..Row::parallel(Failing::OneOfMany, Hang, 7.5) };
@@ -248,6 +255,7 @@ fn a_receiver_that_slows_down_under_load_keeps_its_small_window() {
 }
 
 #[test]
+#[ignore = "computes for long; .ci/run runs it"]
 fn one_message_that_gets_429_does_not_hold_the_others_at_each_retry() {
     assert_done_within(Row::parallel(Failing::OneOfMany, RetryAfter(429), 13.0), 330.0);
 }

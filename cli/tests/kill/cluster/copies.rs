@@ -19,6 +19,7 @@ const ONE_SEGMENT: &str = "log.segment_bytes = '16MiB'\nlog.snapshot_every_bytes
                            log.spare_segments = 1\ndisk.reserve_bytes = '16MiB'\n";
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_copy_continues_within_a_file_after_its_connection_breaks() {
     let (founder, bytes) = founder_with_messages(ONE_SEGMENT, 8);
     let network = Network::default();
@@ -34,6 +35,7 @@ fn a_copy_continues_within_a_file_after_its_connection_breaks() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_copy_continues_after_a_restart_with_another_leader_and_a_newer_snapshot() {
     let (founder, bytes) = founder_with_messages(ONE_SEGMENT, 8);
     let mut others = [(); 3].map(|()| Member::new());
@@ -63,6 +65,7 @@ fn a_copy_continues_after_a_restart_with_another_leader_and_a_newer_snapshot() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_repair_continues_its_copy_after_a_restart() {
     let network = Network::default();
     let mut members = [(); 3].map(|()| Member::new());
@@ -98,6 +101,7 @@ fn a_repair_continues_its_copy_after_a_restart() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_copy_is_sent_no_faster_than_its_rate() {
     let config = format!("{ONE_SEGMENT}cluster.copy_rate_bytes = '512KiB'\n");
     let (founder, _) = founder_with_messages(&config, 2);

@@ -18,6 +18,7 @@ use crate::over_http::over;
 pub const PORTS: u16 = 23;
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
     let dir = directory();
     let port = port::stable_ports(PORTS);
@@ -66,6 +67,7 @@ fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_temporary_dev_cluster_is_deleted_after_a_failed_start_and_after_a_stop() {
     let dir = directory();
     let port = port::stable_ports(PORTS);
@@ -85,6 +87,7 @@ fn a_temporary_dev_cluster_is_deleted_after_a_failed_start_and_after_a_stop() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn commands_over_http_need_only_one_follower_even_across_a_failover() {
     let dir = directory();
     let port = port::stable_ports(PORTS);
@@ -113,6 +116,7 @@ fn commands_over_http_need_only_one_follower_even_across_a_failover() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn the_export_line_of_a_dev_cluster_names_every_api() {
     let dir = directory();
     let port = port::stable_ports(PORTS);
@@ -132,6 +136,7 @@ fn the_export_line_of_a_dev_cluster_names_every_api() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_dev_cluster_ignores_the_variables_of_another_broker() {
     let dir = directory();
     let port = port::stable_ports(PORTS);

@@ -28,6 +28,7 @@ fn brokers_in(dir: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_cluster_passes_a_kill_a_pause_and_a_partition() {
     let dir = tempfile::tempdir().unwrap();
     let flags = "--seed 1 --faults kill-all,pause-leader,isolate-leader -o json";
@@ -45,6 +46,7 @@ fn a_cluster_passes_a_kill_a_pause_and_a_partition() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn lost_and_duplicated_messages_fail_the_verdict_and_keep_the_evidence() {
     let dir = tempfile::tempdir().unwrap();
     let failed = run(chaos(dir.path(), "--faults kill-follower --sabotage -o json"));
@@ -61,6 +63,7 @@ fn lost_and_duplicated_messages_fail_the_verdict_and_keep_the_evidence() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn an_interrupted_run_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     let mut running = Running::start(chaos(dir.path(), "--seed 5 --duration 10m"));
@@ -75,6 +78,7 @@ fn an_interrupted_run_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn apply_export_and_bench_work_on_a_cluster() {
     let dir = directory();
     let dev = Dev::start(command(dir.path(), &format!("--port {}", port::stable_ports(PORTS))));

@@ -13,6 +13,7 @@ use crate::kill::load::Load;
 use crate::kill::rounds;
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn killing_the_leader_or_every_member_loses_duplicates_and_charges_nothing() {
     let mut cluster = Cluster::start();
     let mut load = Load::start(&cluster);
@@ -37,6 +38,7 @@ fn killing_the_leader_or_every_member_loses_duplicates_and_charges_nothing() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_new_leader_has_the_history_of_finished_messages() {
     let mut cluster = Cluster::start();
     cluster.good("topic create orders --retention 1d");
@@ -54,6 +56,7 @@ fn a_new_leader_has_the_history_of_finished_messages() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_paused_leader_is_replaced_and_rejoins_when_it_resumes() {
     let cluster = Cluster::start();
     let mut load = Load::start(&cluster);
@@ -76,6 +79,7 @@ fn a_paused_leader_is_replaced_and_rejoins_when_it_resumes() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn transfers_and_a_rolling_restart_lose_duplicate_and_charge_nothing() {
     let mut cluster = Cluster::start();
     let mut load = Load::start(&cluster);
@@ -107,6 +111,7 @@ fn transfers_and_a_rolling_restart_lose_duplicate_and_charge_nothing() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_minority_refuses_writes_and_reads_until_the_majority_is_back() {
     let mut cluster = Cluster::start();
     note(&cluster, 1, "before");

@@ -13,6 +13,7 @@ use crate::http;
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn an_old_copy_elects_no_leader_that_knows_it_had_more() {
     let mut cluster = Cluster::start();
     cluster.members[1].terminate();
@@ -39,6 +40,7 @@ fn an_old_copy_elects_no_leader_that_knows_it_had_more() {
 
 /// The copy that the clone is sent ends at a snapshot from before the other two joined.
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_corrupt_clone_of_the_founder_is_reported_after_its_repair() {
     let mut cluster = Cluster::start();
     let mut clone = Member::new();
@@ -70,6 +72,7 @@ fn a_corrupt_clone_of_the_founder_is_reported_after_its_repair() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_member_with_entries_that_its_leader_lacks_stops_and_keeps_them() {
     let mut cluster = Cluster::start();
     note(&cluster, 1, "common");
@@ -100,6 +103,7 @@ fn a_member_with_entries_that_its_leader_lacks_stops_and_keeps_them() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn the_time_follows_a_majority_of_the_clocks_and_never_one() {
     let mut cluster = Cluster::start();
     cluster.members[2].terminate();
@@ -125,6 +129,7 @@ fn the_time_follows_a_majority_of_the_clocks_and_never_one() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_recovery_refuses_old_receipts_and_can_be_repeated() {
     let mut member = Member::new();
     member.init("");
@@ -157,6 +162,7 @@ fn a_recovery_refuses_old_receipts_and_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_survivor_ignores_its_old_join_token_and_stops_the_members_that_come_back() {
     let mut cluster = Cluster::start();
     note(&cluster, 1, "before");
@@ -173,6 +179,7 @@ fn a_survivor_ignores_its_old_join_token_and_stops_the_members_that_come_back() 
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_copy_that_is_recovered_under_other_addresses_leaves_its_cluster_running() {
     let mut cluster = Cluster::start();
     note(&cluster, 1, "before");

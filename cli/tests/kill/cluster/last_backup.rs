@@ -47,6 +47,7 @@ fn broker_ahead_of(store: &Path) -> Member {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_single_broker_backs_up_every_message_when_it_stops() {
     let store = tempfile::tempdir().unwrap();
     broker_ahead_of(store.path()).terminate();
@@ -54,6 +55,7 @@ fn a_single_broker_backs_up_every_message_when_it_stops() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_broker_that_cannot_write_its_last_backup_says_so_and_exits_with_1() {
     let directory = tempfile::tempdir().unwrap();
     let store = directory.path().join("store");
@@ -71,6 +73,7 @@ fn a_broker_that_cannot_write_its_last_backup_says_so_and_exits_with_1() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_cluster_backs_up_every_message_in_whatever_order_its_members_stop() {
     let store = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start();

@@ -9,6 +9,7 @@ use crate::common::{WAIT_MAX, run, text, wait};
 use crate::kill::load::Load;
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_learner_that_was_removed_while_it_was_down_stops_when_it_returns() {
     let mut leader = Member::new();
     let mut learner = Member::new();
@@ -41,6 +42,7 @@ fn a_learner_that_was_removed_while_it_was_down_stops_when_it_returns() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_learner_is_not_ready_while_its_leader_has_no_majority() {
     let mut cluster = Cluster::start();
     let mut learner = Member::new();
@@ -70,6 +72,7 @@ fn a_learner_is_not_ready_while_its_leader_has_no_majority() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_dead_member_and_then_the_leader_are_replaced_under_load() {
     let mut cluster = Cluster::start();
     let mut load = Load::start(&cluster);
@@ -121,6 +124,7 @@ fn a_dead_member_and_then_the_leader_are_replaced_under_load() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_removal_asks_on_a_terminal() {
     let mut founder = Member::new();
     let mut learner = Member::new();
@@ -139,6 +143,7 @@ fn a_removal_asks_on_a_terminal() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_member_on_an_old_copy_of_its_directory_stops_and_nothing_is_lost() {
     let mut cluster = Cluster::start();
     let mut sent = 0;
@@ -188,6 +193,7 @@ fn a_member_on_an_old_copy_of_its_directory_stops_and_nothing_is_lost() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn the_last_member_recovers_the_cluster_with_its_data() {
     let mut cluster = Cluster::start();
     note(&cluster, 1, "before");

@@ -11,6 +11,7 @@ use super::harness::{
 use crate::common::{Broker, Run, WAIT_MAX, millpond, run, text, wait};
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn three_brokers_form_a_cluster_with_the_documented_commands() {
     let mut members = [(); 3].map(|()| Member::new());
     let [first, second, third] = &mut members;
@@ -82,6 +83,7 @@ fn three_brokers_form_a_cluster_with_the_documented_commands() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_refused_join_says_why_and_can_be_repeated() {
     let mut founder = Member::new();
     let mut joiner = Member::new();
@@ -132,6 +134,7 @@ fn a_refused_join_says_why_and_can_be_repeated() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn the_join_token_is_not_shown_by_help_or_print_config() {
     for line in
         ["serve --help", "serve --print-config", "serve --print-config -o json --join s3cret"]
@@ -145,6 +148,7 @@ fn the_join_token_is_not_shown_by_help_or_print_config() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_single_broker_refuses_cluster_commands_and_recovery() {
     let mut broker = Broker::with(super::harness::SMALL);
     for line in ["cluster status", "cluster invite", "cluster transfer", "cluster remove x"] {
@@ -158,6 +162,7 @@ fn a_single_broker_refuses_cluster_commands_and_recovery() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn init_keeps_a_single_brokers_data_and_the_log_tools_know_a_member() {
     let mut founder = Member::new();
     let mut joiner = Member::new();

@@ -70,6 +70,7 @@ impl SlowCluster {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_leader_is_elected_although_each_sync_outlasts_the_election_timeout() {
     let mut cluster = SlowCluster::start(&[]);
     note(&cluster.server, 1, "before");
@@ -85,6 +86,7 @@ fn a_leader_is_elected_although_each_sync_outlasts_the_election_timeout() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_leader_with_a_slow_disk_hands_over_and_is_not_chosen_again() {
     let cluster = SlowCluster::start(&[]);
     cluster.server.good("topic create notes --if-not-exists");
@@ -144,6 +146,7 @@ fn no_leader_hands_over_while_all_disks_are_slow() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn members_join_with_a_slow_name_server_and_restart_without_any() {
     let mut cluster = SlowCluster::start(&["slow-names"]);
     note(&cluster.server, 1, "before");
@@ -167,6 +170,7 @@ fn members_join_with_a_slow_name_server_and_restart_without_any() {
 }
 
 #[test]
+#[ignore = "waits for whole clusters; .ci/run runs it"]
 fn a_short_stall_of_both_followers_ends_no_leader_epoch() {
     let cluster = Cluster::start();
     cluster.good("topic create notes --if-not-exists");

@@ -8,9 +8,7 @@ use bytes::Bytes;
 use millpond_protocol::control::{LeaseName, MessageState};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
-use millpond_queue::{
-    Change, EditRecord, LaneRecord, LeaseKind, Level, Queue, Record, StartPosition,
-};
+use millpond_queue::{Change, EditRecord, LaneRecord, LeaseKind, Queue, Record, StartPosition};
 
 use super::Case;
 
@@ -87,8 +85,6 @@ pub struct Sub {
     pub messages: Vec<Message>,
     /// The message that holds each ordered key.
     pub holders: BTreeMap<Key, u64>,
-    /// Whether a holder may be leased while later messages of its take are. At the first level it may not.
-    pub may_holder_pass: bool,
     /// The number of the last lease in each lane.
     pub served: BTreeMap<(Key, u8), u64>,
     leases_granted: u64,
@@ -174,7 +170,7 @@ impl Sub {
             let has_holder = self.holders.contains_key(&key);
             let is_idle = *self.leases(key).end() == 0;
             self.next_in_order(key) == Some(offset)
-                && (is_idle || has_holder && self.may_holder_pass)
+                && (is_idle || has_holder)
                 && (has_holder || self.blockers(key) == 0)
         };
         message.state == State::Waiting
@@ -205,7 +201,6 @@ impl Sub {
             filter_from: 0,
             messages: Vec::new(),
             holders: BTreeMap::new(),
-            may_holder_pass: false,
             served: BTreeMap::new(),
             leases_granted: 0,
             woken_at: None,
@@ -254,11 +249,7 @@ impl Sub {
         self.follow_rules(core);
         match record {
             Record::SubscriptionSeek { subscription, to } if *subscription == self.id => {
-                if core.has_level(Level::Causes) {
-                    self.follow_seek(core, *to)
-                } else {
-                    self.start_over()
-                }
+                self.follow_seek(core, *to)
             }
             Record::Lanes(lanes) if **lanes == (LaneRecord::Wake { subscription: self.id }) => {
                 self.woken_at = Some(now)
@@ -268,7 +259,6 @@ impl Sub {
         self.check_grants(core, record, reached);
         let is_sort = matches!(record, Record::Lanes(lanes) if matches!(**lanes, LaneRecord::Sort { subscription, .. } if subscription == self.id));
         let unsorted_before = self.unsorted();
-        self.may_holder_pass = core.has_level(Level::Accounting);
         for offset in in_record_order(record, self.messages.len() as u64) {
             if self.messages[offset as usize].state != State::Finished || runs_again(record) {
                 let before = self.messages[offset as usize];
@@ -299,8 +289,7 @@ impl Sub {
         if message.is_unfinished() || self.holders.get(&key) != Some(&offset) {
             return;
         }
-        let is_inherited =
-            self.may_holder_pass && *self.leases(key).end() > 0 && self.blockers(key) == 0;
+        let is_inherited = *self.leases(key).end() > 0 && self.blockers(key) == 0;
         // A replayed message has no place in its key until it is sorted.
         let may_inherit = |at: &u64| *at > offset && self.messages[*at as usize].is_sorted;
         let heir = self.line(key).find(|at| is_inherited && may_inherit(at));
@@ -413,27 +402,6 @@ impl Sub {
                 message.died_unsorted = false;
             }
         }
-    }
-
-    /// Forgets everything that a seek undoes at the first level. The current filter tests the replayed messages, but no
-    /// waiting one that the filter has passed, or that arrived before it.
-    fn start_over(&mut self) {
-        self.holders.clear();
-        let filter = self.filter();
-        for (offset, message) in self.messages.iter_mut().enumerate() {
-            if message.state == State::Dead {
-                continue;
-            }
-            let is_spared = message.has_passed || (offset as u64) < self.filter_from;
-            message.has_passed = message.is_unfinished() && is_spared && filter.is_some();
-            message.is_sorted = false;
-            message.was_handed_out = false;
-            message.state = State::Waiting;
-            message.died_unsorted = false;
-            message.filter = filter;
-        }
-        let last_spared = self.messages.iter().rposition(|message| message.has_passed);
-        self.filter_from = last_spared.map_or(0, |last| last as u64 + 1);
     }
 
     /// Checks each lease that a record has granted against the state before it.

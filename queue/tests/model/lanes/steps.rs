@@ -8,8 +8,8 @@ use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{MessageView, Offset, Sequence, SessionId, SubscriptionId, TopicId};
 use millpond_queue::{
-    Applied, Change, Collection, EditRecord, LeaseKind, Level, OffsetRun, PublishRecord, Record,
-    Rules, SettleEntry, Settlement, StartPosition, Taker,
+    Applied, Change, Collection, EditRecord, LeaseKind, OffsetRun, PublishRecord, Record, Rules,
+    SettleEntry, Settlement, StartPosition, Taker,
 };
 
 use super::Case;
@@ -59,15 +59,8 @@ pub enum Act {
     Topic,
     Damaged,
     Snapshot,
+    /// Also raises the level, as a single broker does.
     Restart,
-}
-
-impl Act {
-    /// Returns whether the oracle, which knows only the newest rules, is right about this step at the first level too.
-    fn is_same_at_every_level(self) -> bool {
-        use Act::*;
-        !matches!(self, Edit | DeadLetters | LaneRules | FlowRules | Seek | Subscription | Topic)
-    }
 }
 
 type Lease = (SubscriptionId, SessionId, LeaseName);
@@ -76,9 +69,6 @@ impl World {
     pub fn step(&mut self, Step(act, a, b, c): Step) {
         // The first subscription gets most of the steps.
         let id = pick(&Vec::from_iter(self.subs.keys().copied()), a.saturating_sub(128)).unwrap();
-        if !act.is_same_at_every_level() {
-            self.raise_level();
-        }
         match act {
             Act::AckAhead => self.ack_ahead(b, c),
             Act::Turn => self.turn(),
@@ -139,6 +129,7 @@ impl World {
             }
             Act::Restart => {
                 self.restart();
+                self.raise_level();
                 for session in Vec::from_iter(self.sessions.keys().copied().filter(|_| b < 192)) {
                     self.resume_session(session);
                 }
@@ -362,7 +353,7 @@ impl World {
         } else {
             Collection::Subscription(id)
         };
-        let may_run = self.core.has_level(Level::Accounting) && b < 96;
+        let may_run = b < 96;
         let change = match change {
             Change::Cancel if may_run => Change::CancelRunning,
             Change::RunNow | Change::Reschedule(_) if may_run => Change::RunAgain,

@@ -19,7 +19,7 @@ impl Sub {
             let leases = self.leases(key);
             let is_sorted = message.is_sorted && !message.is_behind_replay;
             let is_holder = self.holders.get(&key) == Some(&offset);
-            let awaits_lease = *leases.end() > 0 && !(is_holder && self.may_holder_pass);
+            let awaits_lease = *leases.end() > 0 && !is_holder;
             let is_behind = self.next_in_order(key) != Some(offset) || awaits_lease;
             let is_at_limit = if reasons.contains("key_limit") {
                 *leases.end() >= self.key_limit()

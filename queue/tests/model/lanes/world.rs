@@ -70,10 +70,8 @@ impl World {
             recovery_epoch: 1,
         };
         world.commit(&Record::Start { recovery_epoch: 1 });
-        // The others fill their lanes at the first level, and then have rows in both formats.
-        if !shape.is_multiple_of(3) {
-            world.raise_level();
-        }
+        let level = if shape.is_multiple_of(3) { Level::Holds } else { Level::NEWEST };
+        world.commit(&Record::Level(level.number()));
         let name = TOPIC;
         let config = TopicConfig::default();
         world.commit(&Record::TopicCreate { name, config });

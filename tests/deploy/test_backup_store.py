@@ -8,13 +8,14 @@ import ssl
 import subprocess
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 
 from fake_store import HANG, FakeStore, Response, error
-from harness import wait_until
+from harness import Broker, wait_until
 from programs import run
 
 BINARY = os.environ["MILLPOND_BINARY"]
@@ -68,7 +69,7 @@ def add_unneeded_piece(store):
     return name
 
 
-def prune_continuously(broker):
+def prune_continuously(broker: Broker) -> None:
     settings = f'backup.to = "{URL}"\nbackup.lag_ms = "100ms"\nbackup.keep_ms = "1s"\n'
     broker.config.write_text(broker.config.read_text() + settings)
 
@@ -209,7 +210,7 @@ def test_a_continuous_backup_goes_on_while_its_prune_hangs(store, broker):
 
 
 @contextmanager
-def deletion_in_flight(store, broker):
+def deletion_in_flight(store: FakeStore, broker: Broker) -> Iterator[str]:
     """Holds back the next deletion of pieces by this broker's prune, and yields the name of its marker."""
     piece = add_unneeded_piece(store)
     hanging = threading.Event()

@@ -81,7 +81,7 @@ def test_a_stopped_cluster_serves_at_level_7_although_a_member_is_down(stopped):
 @pytest.mark.timeout(900)
 def test_a_recovery_keeps_the_ids_of_a_cluster_that_was_never_upgraded(stopped):
     survivor = stopped.members[0]
-    survivor.cli("cluster", "recover", "--config", str(survivor.config), "--yes")
+    survivor.cli("cluster", "recover", "--config", str(survivor.config), "--accept-loss")
     survivor.start()
     assert level(stopped) == RAISED
     check_orders(survivor)

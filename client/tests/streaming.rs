@@ -258,14 +258,15 @@ async fn a_new_session_reads_from_the_committed_offset_again() {
 }
 
 #[tokio::test]
-async fn an_activation_without_a_history_ends_the_stream_as_deleted() {
+async fn an_activation_without_a_history_makes_the_consumer_open_its_streams_again() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;
     let (mut subscription, mut deliveries, _settlements) = open(&client, &connection).await;
     let bare = ConsumerNotice::Active { from: Offset(0) };
     deliveries.write(FrameType::ConsumerNotice, &bare).await;
-    deliveries.deliver(0, [0]).await;
-    assert_eq!(next(&mut subscription).await.unwrap_err().code(), Some(ErrorCode::Deleted));
+    let (mut deliveries, _settlements) = resumes(&connection, 5).await;
+    deliveries.deliver(0, [5]).await;
+    assert_eq!(offsets(&mut subscription, 1).await, [5]);
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@
 //! first would cost a page.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt::Debug;
 
 use super::codec::Row;
@@ -81,7 +82,9 @@ pub struct Undo<H> {
     /// The number of rows when the snapshot began.
     pub len: u64,
     /// For each key that has changed since, its entry in the changes at that time.
-    pub entries: BTreeMap<u128, Option<Change<H>>>,
+    saved: Vec<Option<Change<H>>>,
+    /// The position of each key in `saved`. Unlike a tree of the entries, this is compiled once for all tables.
+    positions: BTreeMap<u128, usize>,
 }
 
 /// A change that was made after the snapshot in progress began.
@@ -92,10 +95,24 @@ pub struct Redo<H> {
     pub was_present: bool,
 }
 
-impl<H> Undo<H> {
+impl<H: Clone> Undo<H> {
+    pub fn new(len: u64) -> Self {
+        Self { len, saved: Vec::new(), positions: BTreeMap::new() }
+    }
+
+    /// Saves a key's entry in `changes` and returns it, unless the key has been saved before.
+    pub fn save(&mut self, key: u128, changes: &Changes<H>) -> Option<&Option<Change<H>>> {
+        let Entry::Vacant(entry) = self.positions.entry(key) else {
+            return None;
+        };
+        entry.insert(self.saved.len());
+        self.saved.push(changes.get(&key).cloned());
+        self.saved.last()
+    }
+
     /// Puts `changes` back as they were. Returns the later changes, in key order.
-    pub fn apply(self, changes: &mut Changes<H>) -> Vec<Redo<H>> {
-        let undo = |(key, before): (u128, Option<Change<H>>)| {
+    pub fn apply(mut self, changes: &mut Changes<H>) -> Vec<Redo<H>> {
+        let mut undo = |key: u128, before: Option<Change<H>>| {
             let was_present = before.as_ref().map(|change| change.value.is_some());
             let after = match before {
                 Some(before) => changes.insert(key, before),
@@ -105,6 +122,12 @@ impl<H> Undo<H> {
             let value = after.and_then(|change| change.value);
             (was_present || value.is_some()).then_some(Redo { key, value, was_present })
         };
-        self.entries.into_iter().filter_map(undo).collect()
+        let mut later = Vec::new();
+        for (&key, &position) in &self.positions {
+            if let Some(redo) = undo(key, self.saved[position].take()) {
+                later.push(redo);
+            }
+        }
+        later
     }
 }

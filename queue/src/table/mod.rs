@@ -8,6 +8,9 @@
 //! Pages are snapshot chunks. They get their checksums, their second copy and their log index from the snapshot, and
 //! can leave memory once a snapshot that holds them is installed. The [`Store`] tracks that for all tables.
 //!
+//! The queue has tables of about 60 types, and generic code is compiled for each. Whatever needs no row's type is
+//! therefore in `stack.rs`, `cursors.rs` or the tree of `map.rs`.
+//!
 //! Invariants:
 //!
 //! - No partition is empty, and each holds only keys from its start up to the start of the next.
@@ -16,11 +19,14 @@
 mod bloom;
 mod change;
 pub mod codec;
+mod cursors;
 mod delta;
+mod map;
 mod page;
 mod partition;
 mod reverse;
 mod rows;
+mod stack;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -28,7 +34,7 @@ mod texts;
 mod work;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::ops::{Bound, Range, RangeBounds};
 
@@ -39,10 +45,12 @@ use serde::{Deserialize, Serialize};
 pub use self::change::Holder;
 pub use self::codec::{Key, Row};
 pub use self::delta::SnapshotDelta;
+use self::map::{PartitionMap, Partitions};
 use self::page::PageWriter;
-pub use self::partition::Descriptor;
-use self::partition::{PAGE_BYTES_MAX, Partition};
+use self::partition::Partition;
 use self::rows::Rows;
+pub use self::stack::Descriptor;
+use self::stack::{PAGE_BYTES_MAX, Stack};
 pub use self::store::{PageSource, Store, is_descriptor, is_page};
 pub use self::texts::shared_text;
 
@@ -80,8 +88,7 @@ pub(crate) use owns_tables;
 pub struct Table<K: Key, V: Row, H: Holder<V> = V> {
     id: TableId,
     store: Store,
-    /// Keyed by the lowest key that the partition may hold.
-    partitions: BTreeMap<u128, Partition<V, H>>,
+    partitions: PartitionMap<Partition<V, H>>,
     len: u64,
     key: PhantomData<K>,
 }
@@ -95,7 +102,7 @@ const LOAD_AFTER_CHANGES: usize = 32;
 
 impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
     pub fn new(id: TableId, store: &Store) -> Self {
-        Self { id, store: store.clone(), partitions: BTreeMap::new(), len: 0, key: PhantomData }
+        Self { id, store: store.clone(), partitions: PartitionMap::new(), len: 0, key: PhantomData }
     }
 
     pub fn len(&self) -> u64 {
@@ -108,7 +115,7 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
 
     /// Returns the size of its pages and its changes. It depends on when partitions were flushed, and visits each.
     pub fn bytes(&self) -> u64 {
-        self.partitions.values().map(|it| it.bytes() as u64).sum()
+        self.partitions.unordered().map(|it| it.stack.bytes() as u64).sum()
     }
 
     #[inline]
@@ -158,11 +165,11 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
             return 0;
         };
         let from = self.partition_of(low).map_or(0, |(start, _)| start);
-        let partitions = self.partitions.range(from..=high);
-        let count = |(&start, partition): (&u128, &Partition<V, H>)| {
+        let partitions = self.partitions.range(from, high);
+        let count = |(start, partition): (u128, &Partition<V, H>)| {
             let last = partition.last();
             if low <= start && last <= high {
-                return partition.len;
+                return partition.stack.len;
             }
             let mut rows = self.rows(Some((low.max(start), high.min(last))));
             std::iter::from_fn(|| rows.advance()).count() as u64
@@ -209,7 +216,7 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         expects_runs: bool,
         edit: impl FnOnce(&mut V) -> T,
     ) -> Option<T> {
-        let (&start, partition) = self.partitions.range_mut(..=key).next_back()?;
+        let (start, partition) = self.partitions.covering_mut(key)?;
         if expects_runs && partition.continues_run(key, &self.store) && !self.store.is_swamped() {
             partition.load(&self.store);
         }
@@ -260,9 +267,9 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
             return 0;
         };
         let before = self.len;
-        let within = self.partitions.range(low..=high);
+        let within = self.partitions.range(low, high);
         let within = within.filter(|(_, partition)| partition.last() <= high);
-        for start in Vec::from_iter(within.map(|(start, _)| *start)) {
+        for start in Vec::from_iter(within.map(|(start, _)| start)) {
             self.discard(start);
         }
         for key in Vec::from_iter(self.keys(range)) {
@@ -273,7 +280,7 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
 
     /// Removes all rows, without reading any.
     pub fn clear(&mut self) {
-        while let Some((&start, _)) = self.partitions.first_key_value() {
+        while let Some(start) = self.partitions.first_start() {
             self.discard(start);
         }
     }
@@ -293,17 +300,17 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         key: u128,
         add: impl FnOnce(&mut Partition<V, H>, &Store) -> Option<V>,
     ) -> Option<V> {
-        let (start, partition) = match self.partitions.range_mut(..=key).next_back() {
+        let (start, partition) = match self.partitions.covering_mut(key) {
             Some((start, partition)) if !partition.is_full_before(key, &self.store) => {
-                (*start, partition)
+                (start, partition)
             }
             // Ascending keys fill one partition after another.
-            Some(_) => (key, self.partitions.entry(key).or_default()),
-            None => (0, self.partitions.entry(0).or_default()),
+            Some(_) => (key, self.partitions.get_or_default(key)),
+            None => (0, self.partitions.get_or_default(0)),
         };
-        self.len -= partition.len;
+        self.len -= partition.stack.len;
         let found = add(partition, &self.store);
-        self.len += partition.len;
+        self.len += partition.stack.len;
         if found.is_none() && partition.note_change(self.id, start, &self.store) {
             self.flush(start);
         }
@@ -312,14 +319,14 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
 
     /// Removes a partition with all its rows. If a snapshot holds it, the store keeps it until that has written it.
     fn discard(&mut self, start: u128) {
-        let Some(mut partition) = self.partitions.remove(&start) else {
+        let Some(mut partition) = self.partitions.remove(start) else {
             return;
         };
-        self.len -= partition.len;
+        self.len -= partition.stack.len;
         self.store.add_work(1);
-        let held = partition.ticket.filter(|_| self.store.is_held(partition.ticket));
+        let held = partition.stack.ticket.filter(|_| self.store.is_held(partition.stack.ticket));
         let Some(ticket) = held else {
-            return partition.discard(&self.store);
+            return partition.stack.discard(&self.store);
         };
         let id = self.id;
         let flush = move |store: &Store| {
@@ -330,6 +337,13 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
             }
         };
         self.store.retire(ticket, Box::new(flush));
+    }
+
+    /// Adds the partitions that a flush has returned. Their rows are counted already.
+    fn add_flushed(&mut self, parts: Vec<(u128, Stack)>) {
+        for (start, stack) in parts {
+            self.partitions.get_or_default(start).stack = stack;
+        }
     }
 
     fn remove_found(&mut self, key: u128, known: Option<V>) -> Option<(K, H)> {
@@ -344,12 +358,12 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         key: u128,
         remove: impl FnOnce(&mut Partition<V, H>, &Store) -> Option<T>,
     ) -> Option<T> {
-        let first = *self.partitions.keys().next()?;
-        let (&start, partition) = self.partitions.range_mut(..=key).next_back()?;
-        let before = partition.len;
+        let first = self.partitions.first_start()?;
+        let (start, partition) = self.partitions.covering_mut(key)?;
+        let before = partition.stack.len;
         let value = remove(partition, &self.store)?;
-        self.len -= before - partition.len;
-        if partition.len == 0 {
+        self.len -= before - partition.stack.len;
+        if partition.stack.len == 0 {
             self.discard(start);
             return Some(value);
         }
@@ -362,7 +376,7 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         let must_flush = partition.note_change(self.id, start, &self.store);
         // Checking only at powers of two keeps this off the path of most removals.
         let is_joined =
-            start != first && partition.len.is_power_of_two() && self.join_previous(start);
+            start != first && partition.stack.len.is_power_of_two() && self.join_previous(start);
         if must_flush && !is_joined {
             self.flush(start);
         }
@@ -376,7 +390,7 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         let is_small = |start| {
             let partition = self.partition_of(start);
             partition.is_some_and(|(_, partition)| {
-                partition.is_small(rows_max) && !self.store.is_held(partition.ticket)
+                partition.stack.is_small(rows_max) && !self.store.is_held(partition.stack.ticket)
             })
         };
         let Some(before) = start.checked_sub(1) else {
@@ -388,17 +402,17 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         let Some((previous, _)) = self.partition_of(before) else {
             return false;
         };
-        let Some(mut partition) = self.partitions.remove(&start) else {
+        let Some(mut partition) = self.partitions.remove(start) else {
             return false;
         };
         partition.load(&self.store);
-        let into = self.partitions.entry(previous).or_default();
+        let into = self.partitions.get_or_default(previous);
         for (key, change) in std::mem::take(&mut partition.changes) {
             if change.value.is_some() {
                 into.put(key, change.value, Some(false), &self.store);
             }
         }
-        partition.discard(&self.store);
+        partition.stack.discard(&self.store);
         if into.note_change(self.id, previous, &self.store) {
             self.flush(previous);
         }
@@ -410,16 +424,15 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         if self.is_empty() {
             return None;
         }
-        let (start, partition) = self.partitions.range(..=key).next_back()?;
-        Some((*start, partition))
+        self.partitions.covering(key)
     }
 
     fn rows(&self, bounds: Option<(u128, u128)>) -> Rows<'_, V, H> {
         let Some((low, high)) = bounds.filter(|(low, high)| low <= high && !self.is_empty()) else {
-            return Rows::new(Default::default(), (0, 0), &self.store);
+            return Rows::new(Partitions::empty(), (0, 0), &self.store);
         };
         let from = self.partition_of(low).map_or(0, |(start, _)| start);
-        Rows::new(self.partitions.range(from..=high), (low, high), &self.store)
+        Rows::new(self.partitions.range(from, high), (low, high), &self.store)
     }
 }
 
@@ -427,9 +440,9 @@ impl<V: Row, H: Holder<V>> Table<u64, V, H> {
     /// Calls `each` with runs of consecutive keys that cover the table. A partition without gaps is not read.
     pub fn for_each_run(&self, mut each: impl FnMut(Range<u64>)) {
         let mut run = |first: u128, last: u128| each(first as u64..(last as u64).saturating_add(1));
-        for (&start, partition) in &self.partitions {
+        for (start, partition) in self.partitions.iter() {
             let last = partition.last();
-            if u128::from(partition.len) == last - start + 1 {
+            if u128::from(partition.stack.len) == last - start + 1 {
                 run(start, last);
                 continue;
             }
@@ -449,7 +462,7 @@ impl<V: Row, H: Holder<V>> Table<u64, V, H> {
                 break;
             }
             // A partition without gaps is skipped unread.
-            if u128::from(partition.len) == last - start + 1 {
+            if u128::from(partition.stack.len) == last - start + 1 {
                 at = last + 1;
                 continue;
             }
@@ -514,14 +527,14 @@ impl<K: Key, V: Row, H: Holder<V>> AnyTable for Table<K, V, H> {
     }
 
     fn flush(&mut self, start: u128) -> usize {
-        let Some(mut partition) = self.partitions.remove(&start) else {
+        let Some(mut partition) = self.partitions.remove(start) else {
             return 0;
         };
-        self.len -= partition.len;
+        self.len -= partition.stack.len;
         let later = partition.rewind();
-        self.len += partition.len;
+        self.len += partition.stack.len;
         let (parts, rows) = partition.flush(self.id, start, false, &self.store);
-        self.partitions.extend(parts);
+        self.add_flushed(parts);
         for redo in later {
             match redo.value {
                 Some(value) => self.put(redo.key, value, Some(redo.was_present)),
@@ -533,62 +546,45 @@ impl<K: Key, V: Row, H: Holder<V>> AnyTable for Table<K, V, H> {
 
     fn sweep(&mut self, from: u128) -> Option<u128> {
         self.store.add_work(1);
-        let (&start, partition) = self.partitions.range(from..).next()?;
+        let (start, partition) = self.partitions.range(from, u128::MAX).next()?;
         if partition.may_hide_rows()
-            && let Some(partition) = self.partitions.remove(&start)
+            && let Some(partition) = self.partitions.remove(start)
         {
             let (parts, _) = partition.flush(self.id, start, true, &self.store);
-            self.partitions.extend(parts);
+            self.add_flushed(parts);
         }
         start.checked_add(1)
     }
 
     fn fold_blooms(&mut self, folds: u32) {
         if V::HAS_DIGEST_KEYS {
-            for partition in self.partitions.values_mut() {
-                partition.fold_blooms(folds);
-            }
+            self.partitions.for_each_mut(|_, partition| partition.stack.fold_blooms(folds));
         }
     }
 
     fn restore(&mut self, chunk: u64, descriptor: Descriptor) -> bool {
-        let Some((start, partition)) = Partition::restore(chunk, descriptor) else {
+        let Some((start, stack)) = Stack::restore(chunk, descriptor) else {
             return false;
         };
-        let before = self.partitions.range(..=partition.last()).next_back();
+        let before = self.partitions.covering(stack.last().unwrap_or(start));
         if before.is_some_and(|(_, before)| before.last() >= start) {
             return false;
         }
-        self.len += partition.len;
-        self.partitions.insert(start, partition);
+        self.len += stack.len;
+        self.partitions.get_or_default(start).stack = stack;
         true
     }
 
     fn replace_descriptors(&mut self, chunks: &BTreeSet<u64>) {
-        for (start, partition) in &mut self.partitions {
-            if partition.ticket.is_none()
-                && partition.descriptor.is_some_and(|id| chunks.contains(&id))
-            {
-                partition.queue(self.id, *start, &self.store);
+        self.partitions.for_each_mut(|start, Partition { stack, .. }| {
+            if stack.ticket.is_none() && stack.descriptor.is_some_and(|id| chunks.contains(&id)) {
+                stack.queue(self.id, start, &self.store);
             }
-        }
+        });
     }
 
     fn export(&self, chunks: &mut Vec<(u64, Bytes)>) {
-        let mut rows = self.range(..).peekable();
-        let mut encoded = Vec::new();
-        while rows.peek().is_some() {
-            let mut page = PageWriter::default();
-            while page.rows() < V::PARTITION_ROWS
-                && page.bytes() < PAGE_BYTES_MAX
-                && let Some((key, value)) = rows.next()
-            {
-                encoded.clear();
-                value.encode(&mut encoded);
-                page.push(key.pack(), Some(&encoded));
-            }
-            partition::export(self.id, page, chunks);
-        }
+        export(self, V::PARTITION_ROWS, chunks);
     }
 
     fn visit_rows(&self, from: u128, each: &mut dyn FnMut(u128, &[u8]) -> bool) {
@@ -607,7 +603,7 @@ impl<K: Key, V: Row, H: Holder<V>> AnyTable for Table<K, V, H> {
     }
 
     fn is_consistent(&self) -> bool {
-        let is_consistent = |(&start, partition): (&u128, &Partition<V, H>)| {
+        let is_consistent = |(start, partition): (u128, &Partition<V, H>)| {
             let mut rows = self.rows(Some((start, partition.last())));
             let mut count = 0;
             let mut before = None;
@@ -618,12 +614,26 @@ impl<K: Key, V: Row, H: Holder<V>> AnyTable for Table<K, V, H> {
                 count += 1;
                 before = Some(key);
             }
-            count == partition.len && count > 0
+            count == partition.stack.len && count > 0
         };
-        let counted: u64 = self.partitions.values().map(|part| part.len).sum();
+        let counted: u64 = self.partitions.unordered().map(|part| part.stack.len).sum();
         self.partitions.iter().all(is_consistent)
             && counted == self.len
             && self.store.fault().is_none()
+    }
+}
+
+fn export(table: &dyn AnyTable, partition_rows: usize, chunks: &mut Vec<(u64, Bytes)>) {
+    let mut page = PageWriter::default();
+    table.visit_rows(0, &mut |key, value| {
+        page.push(key, Some(value));
+        if page.rows() >= partition_rows || page.bytes() >= PAGE_BYTES_MAX {
+            stack::export(table.id(), std::mem::take(&mut page), chunks);
+        }
+        true
+    });
+    if page.rows() > 0 {
+        stack::export(table.id(), page, chunks);
     }
 }
 

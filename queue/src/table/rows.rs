@@ -6,39 +6,42 @@ use std::iter::Peekable;
 
 use super::change::{Change, Holder};
 use super::codec::{Row, decode};
+use super::cursors::Cursors;
+use super::map::Partitions;
 use super::page::Cursor;
-use super::partition::{PageRef, Partition};
+use super::partition::Partition;
 use super::store::Store;
 use super::work::Cost;
 
 /// The merged rows and deletions of some changes and some pages. For each key, the newest version wins.
 pub struct Merge<'a, V, H> {
     changes: Peekable<btree_map::Range<'a, u128, Change<H>>>,
-    /// Newest first.
-    cursors: Vec<Cursor>,
-    current: Option<(u128, Found<'a, V>)>,
+    cursors: Cursors,
+    current: Found<'a, V>,
+    /// The current key is also the lowest of the cursors.
+    is_stored: bool,
     buffer: Vec<u8>,
     store: &'a Store,
 }
 
 enum Found<'a, V> {
+    /// `None` is a deletion, or no row at all.
     Change(Option<&'a V>),
-    /// The index of a cursor.
-    Stored(usize),
+    Stored,
 }
 
 impl<'a, V: Row, H: Holder<V>> Merge<'a, V, H> {
-    /// Starts before the first key from `low` on. `pages` must be newest first.
-    pub fn new<'p>(
+    /// Starts before the first key.
+    pub fn new(
         changes: btree_map::Range<'a, u128, Change<H>>,
-        pages: impl Iterator<Item = &'p PageRef>,
-        low: u128,
+        cursors: Cursors,
         store: &'a Store,
     ) -> Self {
         Self {
             changes: changes.peekable(),
-            cursors: pages.filter_map(|page| page.seek(low, store)).collect(),
-            current: None,
+            cursors,
+            current: Found::Change(None),
+            is_stored: false,
             buffer: Vec::new(),
             store,
         }
@@ -48,54 +51,50 @@ impl<'a, V: Row, H: Holder<V>> Merge<'a, V, H> {
     #[inline]
     pub fn advance(&mut self) -> Option<u128> {
         self.store.count(Cost::Row);
-        let before = self.current.take().map(|(key, _)| key);
-        let mut lowest: Option<(u128, usize)> = None;
-        for (nth, cursor) in self.cursors.iter_mut().enumerate() {
-            if before.is_some() && cursor.key == before && cursor.advance().is_err() {
-                self.store.fail_invalid();
-            }
-            if let Some(key) = cursor.key
-                && lowest.is_none_or(|(lowest, _)| key < lowest)
-            {
-                lowest = Some((key, nth));
-            }
+        if self.is_stored {
+            self.cursors.advance(self.store);
         }
-        let is_next = |(key, _): &(&u128, _)| lowest.is_none_or(|(lowest, _)| **key <= lowest);
-        self.current = match self.changes.next_if(is_next) {
-            Some((key, change)) => Some((*key, Found::Change(change.value.as_ref().map(H::row)))),
-            None => lowest.map(|(key, nth)| (key, Found::Stored(nth))),
-        };
-        self.current.as_ref().map(|(key, _)| *key)
+        let stored = self.cursors.key();
+        if let Some(&(&key, change)) = self.changes.peek()
+            && stored.is_none_or(|stored| key <= stored)
+        {
+            self.changes.next();
+            self.current = Found::Change(change.value.as_ref().map(H::row));
+            self.is_stored = stored == Some(key);
+            return Some(key);
+        }
+        self.is_stored = stored.is_some();
+        self.current = if self.is_stored { Found::Stored } else { Found::Change(None) };
+        stored
     }
 
     #[inline]
     pub fn is_deletion(&self) -> bool {
-        match &self.current {
-            Some((_, Found::Change(value))) => value.is_none(),
-            Some((_, Found::Stored(nth))) => self.cursors[*nth].is_deletion(),
-            None => true,
+        match self.current {
+            Found::Change(value) => value.is_none(),
+            Found::Stored => self.cursors.newest().is_deletion(),
         }
     }
 
     /// Returns the current value, or `None` if it is a deletion or is invalid.
     pub fn value(&mut self) -> Option<Cow<'a, V>> {
-        match self.current.as_ref()?.1 {
+        match self.current {
             Found::Change(value) => value.map(Cow::Borrowed),
-            Found::Stored(nth) => {
-                value_at(&self.cursors[nth], &mut self.buffer, self.store).map(Cow::Owned)
+            Found::Stored => {
+                value_at(self.cursors.newest(), &mut self.buffer, self.store).map(Cow::Owned)
             }
         }
     }
 
     /// Returns the encoding of the current value, or `None` if it is a deletion.
     pub fn encoded(&mut self) -> Option<&[u8]> {
-        match self.current.as_ref()?.1 {
+        match self.current {
             Found::Change(value) => {
                 self.buffer.clear();
                 value?.encode(&mut self.buffer);
                 Some(&self.buffer)
             }
-            Found::Stored(nth) => self.cursors[nth].value(&mut self.buffer),
+            Found::Stored => self.cursors.newest().value(&mut self.buffer),
         }
     }
 }
@@ -112,7 +111,7 @@ pub fn value_at<V: Row>(cursor: &Cursor, buffer: &mut Vec<u8>, store: &Store) ->
 
 /// The rows of a table from one key to another, both included.
 pub struct Rows<'a, V, H> {
-    partitions: btree_map::Range<'a, u128, Partition<V, H>>,
+    partitions: Partitions<'a, Partition<V, H>>,
     merge: Option<Merge<'a, V, H>>,
     bounds: (u128, u128),
     store: &'a Store,
@@ -120,7 +119,7 @@ pub struct Rows<'a, V, H> {
 
 impl<'a, V: Row, H: Holder<V>> Rows<'a, V, H> {
     pub fn new(
-        partitions: btree_map::Range<'a, u128, Partition<V, H>>,
+        partitions: Partitions<'a, Partition<V, H>>,
         bounds: (u128, u128),
         store: &'a Store,
     ) -> Self {

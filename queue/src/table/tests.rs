@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::sync::{Arc, Mutex};
 
@@ -350,7 +351,7 @@ fn consecutive_edits_decode_their_partition_and_scattered_ones_do_not() {
             assert_eq!(rig.table.edit_in_run(500 + nth * step, |value| *value), Some(7));
         }
         assert_eq!(rig.rows().len(), 2_000);
-        rig.table.partitions[&0].changes.len()
+        rig.table.partitions.covering(0).unwrap().1.changes.len()
     };
     assert_eq!((decoded_rows(1), decoded_rows(2)), (2_000, 100));
 }
@@ -359,11 +360,11 @@ fn consecutive_edits_decode_their_partition_and_scattered_ones_do_not() {
 fn a_table_that_thins_out_gives_up_its_partitions() {
     let mut rig = Rig::new(64 << 20);
     (0..50_000).for_each(|key| rig.table.insert_new(key, 7));
-    assert!(rig.table.partitions.len() > 20);
+    assert!(rig.table.partitions.iter().count() > 20);
     for key in (0..50_000).filter(|key| key % 1_000 != 0) {
         rig.table.remove(key);
     }
-    assert_eq!((rig.rows().len(), rig.table.partitions.len()), (50, 1));
+    assert_eq!((rig.rows().len(), rig.table.partitions.iter().count()), (50, 1));
 }
 
 #[test]

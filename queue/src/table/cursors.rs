@@ -29,19 +29,24 @@ impl Cursors {
     }
 
     fn advance_several(&mut self, store: &Store) {
-        let passed = self.key();
-        let mut lowest = None;
-        for (nth, cursor) in self.cursors.iter_mut().enumerate() {
-            if cursor.key == passed && cursor.advance().is_err() {
+        let Some(passed) = self.key() else {
+            return;
+        };
+        let mut lowest_key = u128::MAX;
+        let mut lowest = 0;
+        // Oldest first, so that the newest of the cursors at one key comes last.
+        for (nth, cursor) in self.cursors.iter_mut().enumerate().rev() {
+            if cursor.key == Some(passed) && cursor.advance().is_err() {
                 store.fail_invalid();
             }
             if let Some(key) = cursor.key
-                && lowest.is_none_or(|lowest| key < lowest)
+                && key <= lowest_key
             {
-                lowest = Some(key);
-                self.lowest = nth;
+                lowest_key = key;
+                lowest = nth;
             }
         }
+        self.lowest = lowest;
     }
 
     /// Returns the lowest key, or `None` at the end of all pages.

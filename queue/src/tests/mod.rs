@@ -14,6 +14,7 @@ mod groups;
 mod idle;
 mod lanes;
 mod ledger;
+mod old_levels;
 mod publishing;
 mod queries;
 mod reclaim;

@@ -179,8 +179,6 @@ pub(crate) const STATEMENT_TASKS_MAX: usize = 1_000;
 pub(crate) const STATED_TASKS_MAX: usize = 40_000;
 /// The least time between two comparisons of a queue's statements with its stored policies.
 pub(crate) const STATEMENTS_COMPARED_MS: u64 = 1_000;
-/// How long no registered worker must have been seen before one that does not register replaces the stored policies.
-pub(crate) const WITHDRAW_AFTER_MS: u64 = 3 * WORKER_ALIVE_MS;
 /// How long a worker's report that it cannot run a job holds. The libraries repeat it at least every 30 s.
 pub(crate) const UNRUNNABLE_REPORTED_MS: u64 = 60_000;
 /// The least time between the `Wake` records that only keep the counts of a queue's tasks current.

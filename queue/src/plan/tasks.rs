@@ -16,7 +16,7 @@ use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 use crate::level::Level;
 use crate::limits::{
     REGISTRATIONS_MAX, STATED_TASKS_MAX, STATEMENT_TASKS_MAX, STATEMENTS_COMPARED_MS,
-    WITHDRAW_AFTER_MS, WORKER_REMEMBERED_MS,
+    WORKER_REMEMBERED_MS,
 };
 use crate::queue::Queue;
 use crate::record::{Record, StoredRules, TaskChange, TaskLimits, TaskPolicy, TaskRecord};
@@ -56,7 +56,6 @@ impl Queue {
         self.make_room_for_worker(earlier.is_none().into(), new_tasks, now)?;
         if let Some(sub) = self.subscriptions.get_mut(&id) {
             let workers = &mut sub.dispatch.workers;
-            workers.seen_at = now;
             workers.compared_at = Timestamp(0);
             let worker = Worker {
                 state,
@@ -188,17 +187,6 @@ impl Queue {
             sub.dispatch.workers.compared_at = now;
         }
         change.map(|change| TaskRecord { subscription: id, change })
-    }
-
-    /// Notes a take by a library's worker that does not register. Returns the record that withdraws the stored policies,
-    /// if only such workers are left, as after a rollback to version 0.3.0.
-    #[must_use]
-    pub fn outdated_policies(&self, id: SubscriptionId, now: Timestamp) -> Option<Record<'static>> {
-        let sub = self.subscriptions.get(&id)?;
-        let seen_at = sub.dispatch.workers.seen_at.max(self.scheduler.started_at);
-        let is_outdated =
-            sub.tasks()?.stored().is_stated && now.ms_since(seen_at) >= WITHDRAW_AFTER_MS;
-        is_outdated.then(|| record(id, TaskChange::Withdraw))
     }
 
     /// Returns the record that must precede the release of jobs that their worker cannot run, if the level allows it.

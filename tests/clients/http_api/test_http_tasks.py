@@ -472,3 +472,17 @@ def test_a_malformed_queue_of_a_registration_fails_alone(broker):
     refused, registered = api.ok("POST", "/v1/workers", {"worker": "w1", "subscriptions": [bad, good]})["subscriptions"]
     assert (refused["registered"], refused["status"], registered["registered"]) == (False, 400, True)
     assert "breaker_codes" in refused["error"]["message"]
+
+
+def test_numbered_takes_without_a_registration_leave_the_settings_of_tasks(queue: Queue) -> None:
+    queue.register({"task": "charge", "max_attempts": 1})
+    # The registered worker is away, as during a deployment.
+    queue.advance("1m")
+    queue.send("charge")
+    source = {"topic": queue.topic, "subscription": "run"}
+    take = {"count": 1, "subscriptions": [source], "worker": "script", "sequence": 1, "received": 0}
+    [part] = queue.api.ok("POST", "/v1/take", take)["subscriptions"]
+    [job] = part["messages"]
+    queue.api.ok("POST", f"{queue.path}/settle", [{"receipt": job["receipt"], "outcome": "nack"}])
+    task = queue.task("charge")
+    assert (task["max_attempts"], task["dead"]) == (1, 1)

@@ -111,13 +111,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.queue.has_tasks(id) {
             return true;
         }
-        if let Some(worker) = &choice.worker {
-            return self.queue.refresh_worker(id, worker, now);
-        }
-        if let Some(record) = self.queue.outdated_policies(id, now) {
-            self.push(&record, Origin::Own);
-        }
-        true
+        choice.worker.as_ref().is_none_or(|worker| self.queue.refresh_worker(id, worker, now))
     }
 
     /// Logs that a worker cannot run these jobs. The record of their releases must follow.

@@ -424,13 +424,6 @@ fn the_most_recently_started_live_worker_decides_the_policy() {
     shop.rig.wait(6_000);
     shop.heartbeat("old");
     assert_eq!(limits(&shop), [3, 3]);
-
-    // A rollback to workers that do not register leaves the attempts to them.
-    assert_eq!(shop.rig.queue.outdated_policies(shop.sub, shop.rig.now), None);
-    shop.rig.wait(30_000);
-    let record = shop.rig.queue.outdated_policies(shop.sub, shop.rig.now);
-    shop.rig.apply(&record.unwrap());
-    assert_eq!(shop.status("a").max_attempts, None);
 }
 
 #[test]

@@ -66,8 +66,6 @@ pub struct Worker {
 pub struct Workers {
     /// By the ids of their registrations. A silent worker stays until its room is needed.
     pub all: BTreeMap<String, Worker>,
-    /// The last request of any of them.
-    pub seen_at: Timestamp,
     /// When their statements were last compared with the stored policies.
     pub compared_at: Timestamp,
 }
@@ -90,7 +88,6 @@ impl Worker {
 impl Workers {
     /// Notes a request of a worker. Returns false if it is unknown.
     pub fn refresh(&mut self, id: &str, now: Timestamp) -> bool {
-        self.seen_at = now;
         self.all.get_mut(id).map(|it| it.seen_at = now).is_some()
     }
 

@@ -3,6 +3,9 @@
 //! A `Level` record raises the level, so replay applies every record by the rules that were in force when it was logged.
 //! Invariant: at a given level, outcomes and snapshot bytes are those of the release that introduced it. That is what lets
 //! members of two releases share a cluster.
+//!
+//! A leader raises a lower level to [`Level::Holds`] before it serves. So admission, dispatch, plans and previews assume
+//! that level. Below it a queue only applies records, writes snapshots and answers simple views.
 
 /// A set of rules. Each level includes the ones before it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -206,8 +206,6 @@ pub(crate) const CANCELLED_LEASES_MAX: u64 = if cfg!(test) { 8 } else { 65_536 }
 pub(crate) const SWEEP_PAUSE_MS: u64 = 2;
 /// Maximum number of messages that one step of a bulk action changes.
 pub(crate) const BULK_ACTION_STEP_MAX: usize = 256;
-/// Maximum number of rows that one step of a redrive or move task examines below `Level::Causes`.
-pub(crate) const REDRIVE_SCAN_MAX: usize = 4_096;
 
 const _: () = assert!(DELIVERY_BATCH_MAX <= millpond_protocol::limits::DELIVER_MESSAGES_MAX as u64);
 /// Maximum number of dead letters that one page of a listing examines.

@@ -66,7 +66,7 @@ impl Queue {
                 let precedes = |ack| self.may_be_predecessor(topic, claim.offset, ack, message);
                 self.holds(topic, claim, now, is_finishing)
                     && !(claim.is_unique && ack.is_some_and(precedes))
-            })?;
+            });
             let bytes: usize = own.map(|(_, message)| message.bytes().len()).sum();
             rest = &rest[bytes..];
             outputs.push(AckOutput { topic: id, count, bytes: bytes as u32, check });

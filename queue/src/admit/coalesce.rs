@@ -1,17 +1,16 @@
 //! Decides whether a message with a coalesce key is a repeat of one that has not started.
 //!
 //! A repeat is dropped, so it needs a run that starts after its admission in every subscription that would have got it.
-//! Only admission can promise that, because a delivery may leave before its lease is logged. From `Level::Tasks` on, that
-//! run must also be due when the repeat is, and cover its demands. From `Level::Holds` on, it must have the repeat's content.
+//! Only admission can promise that, because a delivery may leave before its lease is logged. That run must also be due when the
+//! repeat is, cover its demands, and have its content.
 //! Unless all that is certain, the message is stored.
 //! A debounced message is always stored, and `apply/publish/coalesce.rs` decides what it replaces.
 
 use std::collections::BTreeSet;
 
+use millpond_protocol::Timestamp;
 use millpond_protocol::message::MessageView;
-use millpond_protocol::{ErrorCode, Timestamp, WireError};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{KeyCheck, PublishRecord, views};
 use crate::rules::messages::demands::{Demands, NO_STRETCH};
@@ -30,9 +29,6 @@ pub(super) enum Position {
 impl Queue {
     /// Returns the offset of the waiting message of which `message` is a repeat by its coalesce key. `batch_keys` has the
     /// coalesce keys of the messages before it in its batch that are no repeats.
-    ///
-    /// # Errors
-    /// Fails if it has such a key and the feature level is too low.
     pub(super) fn coalesces_into(
         &self,
         topic: &Topic,
@@ -40,17 +36,8 @@ impl Queue {
         position: Position,
         batch_keys: &BTreeSet<&[u8]>,
         now: Timestamp,
-    ) -> Result<Option<u64>, WireError> {
-        let Some(coalescing) = message.coalescing() else {
-            return Ok(None);
-        };
-        if !self.has_level(Level::Causes) {
-            let text = "a coalesce key needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
-        if coalescing.debounce_max_ms.is_some() {
-            return Ok(None);
-        }
+    ) -> Option<u64> {
+        let coalescing = message.coalescing().filter(|it| it.debounce_max_ms.is_none())?;
         let claim = topic.claims.coalescing(coalescing.key);
         let claim = claim.filter(|claim| claim.expires_at > now);
         let offset = claim.map(|claim| claim.offset);
@@ -61,10 +48,9 @@ impl Queue {
                 && !topic.claims.admitted_keys.contains(&topic.claims.digest(coalescing.key))
                 && topic.version_of(message).is_served_by(topic.stored_version(*offset))
         };
-        let offset = offset.filter(|offset| !self.has_level(Level::Holds) || has_content(offset));
-        Ok(offset.filter(|offset| {
-            !self.has_level(Level::Tasks) || self.is_covered(topic, *offset, message, position, now)
-        }))
+        offset
+            .filter(has_content)
+            .filter(|offset| self.is_covered(topic, *offset, message, position, now))
     }
 
     /// Notes a publish that may replace messages, so that none of them starts or gets a repeat before it is applied.
@@ -104,9 +90,7 @@ impl Queue {
         // After a seek, a job that awaits its first delivery may be a replayed one, which has run before. A delayed one
         // is then listed.
         let may_be_replayed = |sub: &Subscription| {
-            self.has_level(Level::Tasks)
-                && sub.delivery_base > 0
-                && (!is_delayed || sub.siblings.is_exempt(offset))
+            sub.delivery_base > 0 && (!is_delayed || sub.siblings.is_exempt(offset))
         };
         // A stream subscription reads every message at once, and reports that only later.
         let is_waiting = |sub: &Subscription| {

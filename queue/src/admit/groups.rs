@@ -33,7 +33,6 @@ impl Queue {
         finishing: &BTreeSet<(SubscriptionId, Offset)>,
         now: Timestamp,
     ) -> Result<Record<'a>, WireError> {
-        self.check_group_level()?;
         let (outputs, messages) = self.find_outputs(ack, topics, messages, finishing, now)?;
         let mut record = GroupRecord { ack, outputs, members: Vec::new(), messages };
         let listed = listed_messages(&record);

@@ -56,7 +56,7 @@ impl Queue {
                 if publish.has_producer() { ResendProof::Sequence } else { ResendProof::SendId };
             check = self.find_claims(topic, unseen.clone(), resends, now, |claim, _| {
                 self.holds(topic, claim, now, |_, _| false)
-            })?;
+            });
             // `apply` has a more specific error for a producer that is fenced or unknown.
             if producer.is_some() || !publish.has_producer() {
                 let batching = producer.map_or(Batching::ATOMIC, |_| Batching::Divisible);
@@ -141,7 +141,7 @@ impl Queue {
         resends: ResendProof,
         now: Timestamp,
         holds: impl Fn(Claim, &MessageView<'a>) -> bool,
-    ) -> Result<KeyCheck, WireError> {
+    ) -> KeyCheck {
         let mut repeats = Vec::new();
         let mut ordering_keys = BTreeSet::new();
         let mut coalesce_keys = BTreeSet::new();
@@ -151,7 +151,7 @@ impl Queue {
             } else {
                 Position::Next
             };
-            let waiting = self.coalesces_into(topic, &message, position, &coalesce_keys, now)?;
+            let waiting = self.coalesces_into(topic, &message, position, &coalesce_keys, now);
             let claim = message.idempotency_key().and_then(|key| topic.claim_on(key.bytes));
             let claim = claim.filter(|claim| holds(*claim, &message));
             let sent = match resends {
@@ -169,6 +169,6 @@ impl Queue {
             repeats.extend(claimant.map(|offset| (index, Offset(offset))));
         }
         let next = Offset(topic.next);
-        Ok(KeyCheck { next, repeats })
+        KeyCheck { next, repeats }
     }
 }

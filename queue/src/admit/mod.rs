@@ -18,12 +18,10 @@ mod room;
 pub(crate) mod saved_values;
 mod work;
 
-use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{ErrorCode, WireError};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{PublishRecord, Record, views};
 use crate::rules::capacity::room::{full, reservation};
@@ -72,7 +70,6 @@ impl Queue {
             let size = message.bytes().len() as u64;
             check_size(topic, size)?;
             if message.delay_ms() > 0 {
-                self.check_delay_level(message.full_delay_ms())?;
                 let max_age = *max_age.get_or_insert_with(|| self.longest_max_age(topic));
                 check_delay(topic, message, max_age)?;
             }
@@ -127,15 +124,6 @@ impl Queue {
             "wait until consumers catch up, or raise the limit"
         };
         Err(full(format!("the topic has reached its limit; {advice}")))
-    }
-
-    /// Refuses a delay that a member of version 0.2.0 would cut short, or that it would not have accepted as the leader.
-    pub(crate) fn check_delay_level(&self, delay_ms: u64) -> Result<(), WireError> {
-        if delay_ms <= DELAY_MS_MAX || self.has_level(Level::Causes) {
-            return Ok(());
-        }
-        let text = "a due time more than 30 days ahead needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
-        Err(WireError::new(ErrorCode::InvalidPolicy, text))
     }
 
     /// Returns the age up to which some subscription still delivers a message.

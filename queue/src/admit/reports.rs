@@ -3,7 +3,6 @@
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{SubscriptionId, Timestamp};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Record, Report, ReportsRecord};
 
@@ -53,8 +52,7 @@ impl Queue {
             Some((lease, report))
         });
         let items = Vec::from_iter(items);
-        (!items.is_empty() && self.has_level(Level::Causes))
-            .then_some(Record::Reports(ReportsRecord { subscription, items }))
+        (!items.is_empty()).then_some(Record::Reports(ReportsRecord { subscription, items }))
     }
 
     fn note_progress(&mut self, id: SubscriptionId, lease: LeaseName, json: &str, now: Timestamp) {

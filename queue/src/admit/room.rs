@@ -7,7 +7,6 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{ErrorCode, Offset, TopicId, WireError};
 
 use crate::admit::check_size;
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::StartPosition;
 use crate::state::offsets::mask::Mask;
@@ -42,12 +41,8 @@ impl Queue {
     /// Checks that a replay from `start` can do without losing a message.
     ///
     /// # Errors
-    /// Fails below `Level::Tasks`, and like [`Self::check_start`].
+    /// Fails like [`Self::check_start`].
     pub fn check_replay(&self, id: TopicId, start: StartPosition) -> Result<(), WireError> {
-        if !self.has_level(Level::Tasks) {
-            let text = "a replay needs feature level 4; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
         self.check_revival(id, start, "a replay")
     }
 
@@ -120,12 +115,10 @@ impl Queue {
         Some(fitting.saturating_add(more))
     }
 
-    /// Returns the offset below which messages must go for the topic to fit its limit, or 0 if it fits. Stops early after
-    /// `max` needed messages. `sums` may divide the trimmed redriven messages into parts, each with its end and its sum,
-    /// so that only one part has to be read.
-    ///
-    /// It goes by offset alone, which is the rule below `Level::Causes` and an estimate from then on.
-    pub(crate) fn eviction_end(&self, topic: &Topic, mut max: u64, sums: &[(u64, Usage)]) -> u64 {
+    /// Estimates the offset below which messages must go for the topic to fit its limit, or returns 0 if it fits. It goes
+    /// by offset alone. `sums` may divide the trimmed redriven messages into parts, each with its end and its sum, so that
+    /// only one part has to be read.
+    pub(crate) fn eviction_end(&self, topic: &Topic, sums: &[(u64, Usage)]) -> u64 {
         let config = &topic.config;
         if !topic.stored().exceeds(config) {
             return 0;
@@ -133,35 +126,31 @@ impl Queue {
         let mut left = self.held(topic);
         let mut end = 0;
         for &(part_end, sum) in sums {
-            if sum.messages >= max || !(left - sum).exceeds(config) {
+            if !(left - sum).exceeds(config) {
                 break;
             }
             left -= sum;
-            max -= sum.messages;
             end = part_end;
         }
         for (offset, size) in topic.returned.messages(end..topic.first) {
-            if max == 0 || !left.exceeds(config) {
+            if !left.exceeds(config) {
                 return end;
             }
             left -= Usage::of(1, size);
-            max -= 1;
             end = offset + 1;
         }
         for (key, needed) in &self.measured(topic).blocks {
             // Pass over whole blocks while the rest is still too much; go through the last one message by message.
             let whole = self.held_in_block(topic, *key, needed);
-            if whole.messages < max && (left - whole).exceeds(config) {
+            if (left - whole).exceeds(config) {
                 left -= whole;
-                max -= whole.messages;
                 continue;
             }
             for (offset, counted) in self.held_messages(topic, *key) {
-                if max == 0 || !left.exceeds(config) {
+                if !left.exceeds(config) {
                     break;
                 }
                 left -= counted;
-                max -= 1;
                 end = offset + 1;
             }
             break;

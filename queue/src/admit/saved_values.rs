@@ -37,7 +37,6 @@ impl Queue {
         values: Vec<SavedValue>,
         room: SaveRoom,
     ) -> Result<SaveRecord, WireError> {
-        self.check_saving_level()?;
         let mut record = SaveRecord { subscription, lease, lease_ms, values: Vec::new() };
         if self.saving_term(subscription, lease).is_none() {
             return Ok(record);

@@ -183,7 +183,7 @@ impl Queue {
                     rate_per_s: *rate_per_s,
                     target: *target,
                 };
-                self.redrive(at, request, None)
+                self.redrive(request, None)
             }
             Record::RedriveStep { bulk_action, letters, next } => {
                 self.redrive_step(at, *bulk_action, letters, *next, out)

@@ -20,9 +20,8 @@ impl Queue {
     /// Begins to close a session that has too many leases for one record, and returns true. [`Self::dispatch`] then
     /// proposes the steps, and at last the clean `SessionEnd` record. Otherwise the caller must log that record.
     pub fn close_in_steps(&mut self, id: SessionId, now: Timestamp) -> bool {
-        let level = self.rule_level();
         let session = self.sessions.get_mut(&id);
-        let Some(session) = session.filter(|session| needs_steps(session, level)) else {
+        let Some(session) = session.filter(|session| needs_steps(session)) else {
             return false;
         };
         session.live.ending.get_or_insert_default().is_clean = true;
@@ -48,7 +47,7 @@ impl Queue {
         };
         // During a shutdown the broker accepts no connections, so a detached session had no chance to resume.
         let is_blameless = ending.is_clean || (self.scheduler.draining && !session.live.attached);
-        let record = if needs_steps(session, level) && ending.from < u64::MAX {
+        let record = if needs_steps(session) && ending.from < u64::MAX {
             let step = next_step(sub, session, &mut ending, is_blameless);
             Record::Bulk(BulkRecord::EndLeases(Box::new(step)))
         } else if is_blameless {
@@ -67,8 +66,8 @@ impl Queue {
     }
 }
 
-fn needs_steps(session: &Session, level: Level) -> bool {
-    level != Level::First && session.leases > LEASE_ENDINGS_MAX
+fn needs_steps(session: &Session) -> bool {
+    session.leases > LEASE_ENDINGS_MAX
 }
 
 /// Chooses a session's next leases, and moves `ending` past them.

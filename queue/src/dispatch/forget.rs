@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use millpond_protocol::{Timestamp, TopicId};
 
 use crate::effect::Proposal;
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::Record;
 use crate::state::topic::Topic;
@@ -87,7 +86,7 @@ impl Queue {
     #[must_use]
     pub fn continue_forgetting(&self) -> Option<Record<'static>> {
         let has_work = self.history.has_stale() || self.history.has_orphaned();
-        if !has_work || !self.has_level(Level::Causes) {
+        if !has_work {
             return None;
         }
         let topic = *self.topics.keys().next()?;

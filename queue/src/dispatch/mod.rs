@@ -14,7 +14,6 @@ mod forget;
 mod groups;
 mod handled;
 mod idle;
-mod legacy;
 mod limit;
 mod ready;
 mod recall;

@@ -56,8 +56,7 @@ impl Queue {
         if live.pace.check_at.take_if(|at| *at <= now).is_none() {
             return;
         }
-        // A suspected poison message stays where it is, because dispatch would choose the same consumer again.
-        if !live.attached || live.ending.is_some() || live.isolated.is_some() {
+        if !live.attached || live.ending.is_some() {
             return;
         }
         let oldest = live.buffered().next();
@@ -144,7 +143,7 @@ impl Queue {
                 session.capacity(average_bytes, u64::MAX) > 0 && session.left_to_hold() > 0;
             let is_free = match session.is_empty() {
                 true => true,
-                false if session.live.pace.lagging || session.live.isolated.is_some() => false,
+                false if session.live.pace.lagging => false,
                 false => session.live.buffered().next().is_none(),
             };
             if !has_capacity || !is_free {

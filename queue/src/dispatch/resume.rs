@@ -13,7 +13,6 @@ use millpond_protocol::{Delivery, SessionId, Timestamp};
 
 use super::timer_handlers::leased;
 use crate::effect::Attached;
-use crate::level::Level;
 use crate::limits::{SCAN_MAX, STEP_ROWS_MAX};
 use crate::queue::Queue;
 use crate::record::Identity;
@@ -43,7 +42,6 @@ impl Queue {
     /// timeout passes.
     pub fn begin_attach(&mut self, id: SessionId, token: u64, now: Timestamp) -> Option<Attached> {
         let suspects = self.suspect_leases(id);
-        let level = self.rule_level();
         let is_token = self.is_token_of(id, token)?;
         let session = self.sessions.get_mut(&id)?;
         let sub = self.subscriptions.get(&session.subscription)?;
@@ -61,11 +59,7 @@ impl Queue {
                 listing.proposed.push(ProcessingClock { at, first, end: proposed.end, delivery });
             }
         }
-        if level >= Level::Causes {
-            session.live.suspects.extend(suspects);
-        } else if session.leases == 1 {
-            session.live.isolated = session.live.isolated.or(suspects.first().map(|(at, _)| *at));
-        }
+        session.live.suspects.extend(suspects);
         Some(Attached {
             topic: sub.topic,
             subscription: sub.id,

@@ -7,7 +7,6 @@ use millpond_protocol::control::{LeaseName, Outcome};
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::{SessionId, SubscriptionId, Timestamp};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{
     FailureKind, HistoryItem, Record, SettleEntry, SettleGroup, SettleGroupsRecord,
@@ -28,7 +27,6 @@ impl Queue {
     ) -> Record<'static> {
         if acks.is_empty()
             && !items.is_empty()
-            && self.has_level(Level::Accounting)
             && let Some(attempts) = self.attempts_of(session)
         {
             let (groups, delays_ms) = attempts.group(items);
@@ -61,7 +59,6 @@ impl Queue {
             session,
             sub: self.subscriptions.get(&session.subscription)?,
             now: self.last,
-            level: self.rule_level(),
             last_early_start: 0,
         })
     }
@@ -73,7 +70,6 @@ struct Attempts<'a> {
     sub: &'a Subscription,
     /// The record does not have a timestamp yet. Its own, slightly later one is the real time of the failures.
     now: Timestamp,
-    level: Level,
     /// The position of the last match among the session's early starts.
     last_early_start: usize,
 }
@@ -114,9 +110,7 @@ impl Attempts<'_> {
     fn complete(&mut self, item: &mut SettleEntry) {
         let started_at = self.started_at(item.lease);
         item.begun_at = match item.outcome {
-            Outcome::Release { .. } => {
-                self.sub.start_of_release(item.lease, started_at, self.level)
-            }
+            Outcome::Release { .. } => self.sub.start_of_release(item.lease, started_at),
             _ => started_at,
         };
     }

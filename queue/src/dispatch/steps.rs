@@ -5,7 +5,6 @@ use millpond_protocol::{Timestamp, TopicId};
 
 use super::timer_handlers::after_snapshot;
 use crate::effect::Proposal;
-use crate::level::Level;
 use crate::limits::DELAYS_COUNT_PAUSE_MS;
 use crate::queue::Queue;
 use crate::record::{BulkRecord, Record};
@@ -34,8 +33,7 @@ impl Queue {
         now: Timestamp,
         out: &mut Vec<Proposal>,
     ) {
-        let is_accounting = self.has_level(Level::Accounting);
-        let Some(topic) = self.topics.get_mut(&id).filter(|_| is_accounting) else {
+        let Some(topic) = self.topics.get_mut(&id) else {
             return;
         };
         let max = topic.delays_per_record();

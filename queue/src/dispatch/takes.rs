@@ -6,7 +6,6 @@ use millpond_protocol::control::LeaseName;
 use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
 
 use crate::effect::Proposal;
-use crate::level::Level;
 use crate::limits::{
     EXPIRE_MAX, SESSION_GRACE_MS, TAKE_MESSAGES_MAX, TAKE_SORT_WAIT_MS, TAKER_NAME,
     TIMED_LEASE_MS_MAX,
@@ -121,10 +120,10 @@ impl Queue {
         }
     }
 
-    /// Adds the consumer's name to a `Take` or `SettleTaken` record, if the feature level allows that.
+    /// Adds the consumer's name to a `Take` or `SettleTaken` record.
     #[must_use]
     pub fn named<'a>(&self, consumer: Option<String>, record: Record<'a>) -> Record<'a> {
-        match consumer.filter(|_| self.has_level(Level::Accounting)) {
+        match consumer {
             Some(consumer) => Record::Named(Box::new(NamedRecord { consumer, record })),
             None => record,
         }
@@ -148,7 +147,6 @@ impl Queue {
         if let (Some(sub), Some(name)) = (self.subscriptions.get_mut(&id), &consumer) {
             sub.dispatch.taker_names.refresh(name, now);
         }
-        let consumer = consumer.filter(|_| self.has_level(Level::Accounting));
         let name = consumer.as_deref().unwrap_or(TAKER_NAME);
         let record = self.settlements_of(id, name, settlements);
         self.named(consumer, record)
@@ -186,10 +184,10 @@ impl Queue {
                 history(retry, kind, code, consumer, term, self.last)
             });
             let mut taken_at = term.map(|term| term.taken_at);
-            if is_misfit && self.has_level(Level::Failures) {
+            if is_misfit {
                 taken_at = Some(MISFIT);
             } else if let (LoggedSettlement::Release { .. }, Some(sub)) = (&settlement, sub) {
-                taken_at = sub.start_of_release(lease, taken_at, self.rule_level());
+                taken_at = sub.start_of_release(lease, taken_at);
             }
             TakenSettlement { lease, settlement, taken_at, history: history.unwrap_or_default() }
         });
@@ -203,7 +201,6 @@ impl Queue {
         now: Timestamp,
         out: &mut Vec<Proposal>,
     ) {
-        let names_lost_workers = self.has_level(Level::Outages);
         let sub = self.subscriptions.get_mut(&id);
         let Some(sub) = sub.filter(|sub| !sub.dispatch.is_timeout_proposed) else {
             return;
@@ -227,7 +224,7 @@ impl Queue {
             let take = sub.leases.take_of(run);
             let is_worker_lost = take.is_some_and(|take| take.scope == TakeScope::Worker)
                 && term.deadline < term.taken_at.plus_ms(TIMED_LEASE_MS_MAX);
-            let (kind, code) = if is_worker_lost && names_lost_workers {
+            let (kind, code) = if is_worker_lost {
                 (FailureKind::SessionLost, 0)
             } else {
                 (FailureKind::ProcessingTimeout, 0)

@@ -10,7 +10,6 @@ use millpond_protocol::control::LeaseName;
 use millpond_protocol::{Delivery, Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 
 use crate::effect::Proposal;
-use crate::level::Level;
 use crate::limits::{EXPIRE_MAX, EXPIRE_OVERRIDES_MAX, PRODUCER_IDLE_MS, TABLES_FULL_RETRY_MS};
 use crate::queue::Queue;
 use crate::record::{Expired, FailureHistory, FailureKind, LeaseRange, OffsetRun, Overdue, Record};
@@ -28,12 +27,7 @@ const SILENCE_RECHECK_MS: u64 = 1_000;
 impl Queue {
     pub(super) fn on_timer(&mut self, timer: Timer, now: Timestamp, out: &mut Vec<Proposal>) {
         match timer {
-            Timer::BulkAction(key) if self.bulk_actions.all.contains_key(&key) => {
-                self.on_bulk_action_timer(key, now)
-            }
-            Timer::BulkAction(_) | Timer::Move(_) if self.store.is_full() => {
-                self.scheduler.timers.arm(timer, after_snapshot(now))
-            }
+            Timer::BulkAction(key) => self.on_bulk_action_timer(key, now),
             Timer::Subscription(id) => {
                 self.on_subscription_timer(id, now, out);
                 self.propose_redriven_expiry(id, now, out);
@@ -43,7 +37,6 @@ impl Queue {
                 self.recall_if_due(id, now, out);
                 self.on_session_timer(id, now, out);
             }
-            Timer::BulkAction(key) => self.on_redrive_timer(key, now, out),
             Timer::Reset(id) => self.on_reset_timer(id, now, out),
             Timer::Idle(id) => self.on_idle_timer(id, now, out),
             Timer::Groups => self.on_groups_timer(now),
@@ -51,7 +44,6 @@ impl Queue {
             Timer::Claims(id) => self.on_claims_timer(id, now, out),
             Timer::TimedLeases(id) => self.on_timed_leases_timer(id, now, out),
             Timer::Takers(id) => self.on_takers_timer(id, now, out),
-            Timer::Move(id) => self.on_move_timer(id, now, out),
             Timer::Breaker(id) => self.recall_for_outage(id, now, out),
         }
     }
@@ -206,7 +198,6 @@ impl Queue {
 
     /// Proposes the end of a lost session, or else the end of its leases that have timed out.
     fn on_session_timer(&mut self, id: SessionId, now: Timestamp, out: &mut Vec<Proposal>) {
-        let is_hold_uncounted = self.has_level(Level::Failures);
         // The last step of a resume sets the timer again.
         let session = self.sessions.get_mut(&id);
         let Some(session) = session.filter(|session| !session.live.is_resuming()) else {
@@ -268,7 +259,7 @@ impl Queue {
                 front.into_iter().for_each(|sent| sent.at = now);
                 break;
             }
-            if is_hold_uncounted && may_have_crashed(sub, session, sent) {
+            if may_have_crashed(sub, session, sent) {
                 next_hold = now.ms_since(sent.at) + SILENCE_RECHECK_MS;
                 break;
             }

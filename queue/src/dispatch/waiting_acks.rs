@@ -9,7 +9,6 @@
 use millpond_protocol::Timestamp;
 use millpond_protocol::control::LeaseName;
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{
     AWAITED_ROOM, LoggedSettlement, Overdue, PublishingAck, Record, SettleTakenRecord,
@@ -44,9 +43,8 @@ impl Subscription {
         &self,
         lease: LeaseName,
         started_at: Option<Timestamp>,
-        level: Level,
     ) -> Option<Timestamp> {
-        if level >= Level::Failures && self.dispatch.waiting_acks.contains_key(&lease) {
+        if self.dispatch.waiting_acks.contains_key(&lease) {
             Some(AWAITED_ROOM)
         } else {
             started_at

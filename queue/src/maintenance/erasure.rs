@@ -1,4 +1,4 @@
-//! The queue's part in erasure. All of it needs `Level::Outages`.
+//! The queue's part in erasure.
 //!
 //! A message is *spent* if nothing keeps it, but its topic cannot trim it because an earlier one must stay. A topic with a
 //! history reclaims such a message at once, which takes it out of every read and replay. Any other topic waits for
@@ -9,7 +9,6 @@ use std::ops::Range;
 use millpond_protocol::{Offset, Timestamp, TopicId};
 
 use crate::effect::Proposal;
-use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::queue::Queue;
 use crate::record::{OffsetRun, Record};
@@ -80,8 +79,7 @@ impl Queue {
     #[must_use]
     pub fn removed_runs(&self, id: TopicId, offsets: Range<u64>, max: usize) -> Vec<Range<u64>> {
         let mut runs = Vec::new();
-        let topic = self.topics.get(&id);
-        let Some(topic) = topic.filter(|_| self.has_level(Level::Outages)) else {
+        let Some(topic) = self.topics.get(&id) else {
             return runs;
         };
         let mut at = offsets.start;

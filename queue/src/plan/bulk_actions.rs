@@ -13,7 +13,6 @@ use millpond_protocol::filter::Filter;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 
 use super::edits::{Search, Selected};
-use crate::level::Level;
 use crate::limits::BULK_ACTION_STEP_MAX;
 use crate::queue::Queue;
 use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, Record};
@@ -54,8 +53,7 @@ impl Queue {
         (is_large && filter.offsets.is_empty()).then(|| EditRecord::StartBulkAction(plan).into())
     }
 
-    /// Limits a plan whose selection has a count to the number that was counted. Below `Level::Holds`, some members could
-    /// not read the counted offsets, so only that number remains.
+    /// Limits a plan whose selection has a count to the number that was counted.
     ///
     /// # Errors
     /// Fails if the count is of another collection.
@@ -68,7 +66,7 @@ impl Queue {
             return Err(WireError::new(ErrorCode::Malformed, text));
         }
         plan.limit = Some(counted.messages().min(plan.limit.unwrap_or(u64::MAX)));
-        plan.selection.counted = self.has_level(Level::Holds).then_some(counted);
+        plan.selection.counted = Some(counted);
         Ok(plan)
     }
 
@@ -243,7 +241,7 @@ impl Queue {
             offsets.iter().copied().partition(is_passed_over);
         skipped.extend(excluded);
         let items = self.edit_items(collection, change, &offsets, now);
-        let record = if skipped.is_empty() || !self.has_level(Level::Accounting) {
+        let record = if skipped.is_empty() {
             EditRecord::BulkActionStep { bulk_action, items, next }
         } else {
             EditRecord::BulkActionStepSkipping { bulk_action, items, expiring: skipped, next }

@@ -53,13 +53,12 @@ impl Queue {
         call: &PurgeFinished,
     ) -> Result<Erasure, WireError> {
         check_selection(call, "remove")?;
-        self.check_erasure_level()?;
         let mut erasure = self.select_finished(id, call, Purpose::Erase);
         self.select_lasting_results(call, &mut erasure);
         Ok(erasure)
     }
 
-    /// Like [`Self::plan_erasure`], for a count, which needs no feature level.
+    /// Like [`Self::plan_erasure`], for a count.
     pub fn finished_to_count(
         &self,
         id: SubscriptionId,

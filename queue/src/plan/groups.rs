@@ -3,7 +3,6 @@
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, WireError};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{
     BulkRecord, Change, Collection, EditRecord, GroupId, GroupsRecord, Record, Rights,
@@ -26,7 +25,7 @@ impl Queue {
             Record::Redrive { .. } | Record::Bulk(BulkRecord::Redrive(_)) => true,
             Record::Edit(edit) => match &**edit {
                 EditRecord::Edit { change, .. } => self.cascade_of(change).is_some(),
-                EditRecord::Resent { .. } => self.has_level(Level::Failures),
+                EditRecord::Resent { .. } => true,
                 EditRecord::StartBulkAction(plan) | EditRecord::StartCounted(plan, _) => {
                     self.cascade_of(&plan.change).is_some()
                 }

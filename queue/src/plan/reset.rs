@@ -30,7 +30,7 @@ impl Queue {
     /// once.
     #[must_use]
     pub fn plan_bulk(&self, record: &Record<'_>) -> Option<Record<'static>> {
-        let operation = BulkOperation::of(record).filter(|_| self.has_level(Level::Accounting))?;
+        let operation = BulkOperation::of(record)?;
         let topic = self.topics.get(&self.topic_of_reset(operation)?)?;
         let progress = self.first_progress(operation)?;
         let leases: u64 = self.held_by(&progress).map(|sub| sub.leases.count()).sum();

@@ -136,13 +136,12 @@ impl SortStep {
 
 impl Part {
     /// Returns `None` if the subscription does not sort.
-    fn new(sub: &Subscription, offsets: Range<u64>, level: Level) -> Option<Self> {
+    fn new(sub: &Subscription, offsets: Range<u64>) -> Option<Self> {
         let sorting = sub.sorting?;
         let earlier = sub.filters.earlier(sorting.sorted_to);
         let current = sub.rules.filter.as_ref().map(|filter| (u64::MAX, filter));
         let filters = earlier.chain(current);
-        // Below `Level::Accounting`, other members of a cluster may not know `Verdict::Tested`.
-        let needs_every_lane = level < Level::Accounting || sub.may_have_exempt(offsets.clone());
+        let needs_every_lane = sub.may_have_exempt(offsets.clone());
         Some(Self {
             subscription: sub.id,
             generation: sorting.generation,
@@ -239,7 +238,6 @@ impl Queue {
         if self.lacks_keys_of_handlers(sub) {
             return self.handler_step(sub);
         }
-        let level = self.rule_level();
         let end = self.topics.get(&sub.topic)?.next;
         let unsorted =
             std::iter::successors(sub.frontier(), |at| Some(sub.done.next_absent(at + 1)));
@@ -252,7 +250,7 @@ impl Queue {
             };
         }
         let window = *offsets.iter().min()?..offsets.iter().max()? + 1;
-        let leader = Part::new(sub, window.clone(), level)?;
+        let leader = Part::new(sub, window.clone())?;
 
         // Another subscription follows from its frontier up to the first message that only it needs.
         let gaps = offsets.windows(2).map(|pair| pair[0] + 1..pair[1]);
@@ -263,7 +261,7 @@ impl Queue {
                 Some(other.done.next_absent(gap.start.max(first))).filter(|at| *at < gap.end)
             });
             let end = needed.next().unwrap_or(window.end);
-            Part::new(other, first..end, level).filter(|_| first < end)
+            Part::new(other, first..end).filter(|_| first < end)
         };
         let others = self.sorting_subscriptions(sub.topic);
         let followers = others.filter(|other| other.id != id).filter_map(follow);
@@ -289,8 +287,7 @@ impl Queue {
 
     /// Returns a step that reads the keys of cancelled handlers. Every delivery may wait for those, so they come first.
     fn handler_step(&self, sub: &Subscription) -> Option<SortStep> {
-        let leader =
-            Part { needs_every_lane: true, ..Part::new(sub, 0..u64::MAX, self.rule_level())? };
+        let leader = Part { needs_every_lane: true, ..Part::new(sub, 0..u64::MAX)? };
         let offsets = sub.handlers_without_key().take(SORT_STEP_MAX).map(Offset);
         Some(SortStep::unshared(
             leader,
@@ -308,7 +305,7 @@ impl Queue {
         let leader = Part {
             dead_from: Some(from),
             needs_every_lane: true,
-            ..Part::new(sub, from..u64::MAX, self.rule_level())?
+            ..Part::new(sub, from..u64::MAX)?
         };
         let letters = sub.dead.range(from..).take(SORT_STEP_MAX);
         let wanted = letters.map(|(offset, at)| (Offset(offset), self.body_of(at.0, at.1)));
@@ -318,8 +315,7 @@ impl Queue {
     /// Returns a step that reads messages for a task index. No delivery waits for those, so they come last.
     fn index_step(&self, sub: &Subscription) -> Option<SortStep> {
         let (wanted, jobs) = self.jobs_to_index(sub)?;
-        let leader =
-            Part { indexed: Some(jobs), ..Part::new(sub, 0..u64::MAX, self.rule_level())? };
+        let leader = Part { indexed: Some(jobs), ..Part::new(sub, 0..u64::MAX)? };
         Some(SortStep::unshared(leader, wanted))
     }
 

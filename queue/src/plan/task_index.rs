@@ -4,7 +4,6 @@ use std::ops::Range;
 
 use millpond_protocol::{Offset, TopicId};
 
-use crate::level::Level;
 use crate::limits::{SORT_STEP_MAX, TASK_SLICE_WORK_MAX};
 use crate::queue::Queue;
 use crate::record::IndexedJobs;
@@ -38,7 +37,7 @@ impl Queue {
 
     /// Returns the topic of a queue of tasks, or else that of its dead letters, if its index lacks messages.
     pub(super) fn topic_to_index(&self, sub: &Subscription) -> Option<(&Topic, Range<u64>)> {
-        sub.tasks().filter(|_| self.has_level(Level::Outages))?;
+        sub.tasks()?;
         let ids = [Some(sub.topic), sub.dead_topic].into_iter().flatten();
         let mut topics = ids.filter_map(|id| self.topics.get(&id));
         topics.find_map(|topic| Some((topic, self.unindexed(topic)?)))

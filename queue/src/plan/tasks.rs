@@ -19,7 +19,7 @@ use crate::limits::{
     WORKER_REMEMBERED_MS,
 };
 use crate::queue::Queue;
-use crate::record::{Record, StoredRules, TaskChange, TaskLimits, TaskPolicy, TaskRecord};
+use crate::record::{Record, StoredRules, TaskChange, TaskLimits, TaskRecord};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::tasks::{
     DeclarationState, Registration, Statement, Worker, Workers,
@@ -189,7 +189,7 @@ impl Queue {
         change.map(|change| TaskRecord { subscription: id, change })
     }
 
-    /// Returns the record that must precede the release of jobs that their worker cannot run, if the level allows it.
+    /// Returns the record that must precede the release of jobs that their worker cannot run.
     #[must_use]
     pub fn unrunnable_record(
         &self,
@@ -199,8 +199,7 @@ impl Queue {
         let current = leases.filter(|(lease, _)| self.timed_lease(id, *lease).is_some());
         let distinct = BTreeMap::from_iter(current.map(|item| (item.0.offset, item)));
         let leases = Vec::from_iter(distinct.into_values());
-        (self.has_level(Level::Tasks) && !leases.is_empty())
-            .then(|| record(id, TaskChange::Unrunnable { leases }))
+        (!leases.is_empty()).then(|| record(id, TaskChange::Unrunnable { leases }))
     }
 
     /// Checks an operator's change to a task, and returns its record.
@@ -216,7 +215,6 @@ impl Queue {
         let resets = control.reset;
         let paused = control.paused;
         let limits = TaskLimits::from(&overrides);
-        // At level 4, every override that has passed the checks fits the older record.
         let change = if TaskRules::from(limits) != overrides {
             TaskChange::ControlRules { task, resets, paused, overrides: StoredRules(overrides) }
         } else {
@@ -322,18 +320,8 @@ fn changed_policies(sub: &Subscription, level: Level, now: Timestamp) -> Option<
     if head == Some((true, default_attempts)) && policies.is_empty() {
         return None;
     }
-    let policies = policies.into_iter();
-    Some(if level >= Level::Outages {
-        TaskChange::StateRules {
-            default_attempts,
-            policies: policies.map(|(name, it)| (name, StoredRules(it))).collect(),
-        }
-    } else {
-        TaskChange::State {
-            default_attempts,
-            policies: policies.map(|(name, it)| (name, (&it).into())).collect(),
-        }
-    })
+    let policies = policies.into_iter().map(|(name, it)| (name, StoredRules(it))).collect();
+    Some(TaskChange::StateRules { default_attempts, policies })
 }
 
 fn stored_policy<'a>(sub: &'a Subscription, name: &str) -> Option<&'a TaskRules> {
@@ -343,11 +331,7 @@ fn stored_policy<'a>(sub: &'a Subscription, name: &str) -> Option<&'a TaskRules>
 
 /// Returns a policy as it is stored. A task keeps the default of a worker that has it, whatever newer workers state.
 fn as_stored(policy: &TaskRules, statement: &Statement, level: Level) -> TaskRules {
-    let mut stored = if level >= Level::Outages {
-        policy.clone().at_level(level.number())
-    } else {
-        TaskPolicy::from(policy).into()
-    };
+    let mut stored = policy.clone().at_level(level.number());
     stored.max_attempts = policy.max_attempts.or(statement.default_attempts);
     stored
 }

@@ -208,15 +208,3 @@ fn neither_rule_drops_a_dead_letter() {
     rig.assert_expires_in(sub, AFTER_MS);
     assert_eq!(rig.queue.topic_usage(dead).messages, 1);
 }
-
-#[test]
-fn both_rules_need_level_7_except_to_be_removed() {
-    let queue = queue_at(Options::default(), Level::Failures);
-    let expiry =
-        |ms| queue.loggable_subscription_rules(SubscriptionRules::new().expire_after_ms(ms));
-    assert!(expiry(AFTER_MS).unwrap_err().message.contains("feature level 7"));
-    assert_eq!(expiry(0), Ok(SubscriptionRules::new()));
-    let drops = |value| queue.loggable_topic_rules(TopicRules::new().drop_unsubscribed(value));
-    assert!(drops(true).unwrap_err().message.contains("feature level 7"));
-    assert_eq!(drops(false), Ok(TopicRules::new()));
-}

@@ -90,7 +90,8 @@ impl Rig {
         Self::starting(options, Level::NEWEST)
     }
 
-    /// Returns a rig that applies the rules of `level` until a `Level` record raises it.
+    /// Returns a rig that applies the rules of `level` until a `Level` record raises it. A level below `Level::Holds` is not
+    /// served, and only builds the state for a test of the raise or of old bytes.
     fn at(level: Level) -> Self {
         Self::starting(Options::default(), level)
     }

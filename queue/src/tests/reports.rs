@@ -179,14 +179,12 @@ fn a_replayed_message_does_not_show_the_result_of_its_earlier_run() {
 }
 
 #[test]
-fn nothing_is_stored_without_a_history_or_below_its_level() {
-    for (rig, history_ms) in [(Rig::new(), 0), (Rig::at(Level::Accounting), HOUR_MS)] {
-        let mut jobs = Jobs::new(rig, history_ms);
-        let lease = jobs.start();
-        jobs.fail(lease, "trace");
-        let lease = jobs.take();
-        assert!(jobs.ack(lease, "1") && !jobs.has_rows());
-    }
+fn nothing_is_stored_without_a_history() {
+    let mut jobs = Jobs::new(Rig::new(), 0);
+    let lease = jobs.start();
+    jobs.fail(lease, "trace");
+    let lease = jobs.take();
+    assert!(jobs.ack(lease, "1") && !jobs.has_rows());
 }
 
 #[test]
@@ -299,36 +297,34 @@ fn an_ack_keeps_its_result_if_the_history_starts_between_its_admission_and_its_r
 
 #[test]
 fn a_forgotten_success_does_not_come_back_without_its_result() {
-    for (level, comes_back) in [(Level::Tasks, true), (Level::NEWEST, false)] {
-        let mut jobs = Jobs::new(Rig::at(level), HOUR_MS);
-        let own = jobs.sub;
-        let other = jobs.rig.sub(jobs.topic, "other");
-        let leases = [jobs.start(), jobs.start()];
-        jobs.ack_together(leases, "7");
+    let mut jobs = Jobs::new(Rig::new(), HOUR_MS);
+    let own = jobs.sub;
+    let other = jobs.rig.sub(jobs.topic, "other");
+    let leases = [jobs.start(), jobs.start()];
+    jobs.ack_together(leases, "7");
 
-        // The other subscription keeps only the second message, and so the run of both endings.
-        jobs.sub = other;
-        let first = jobs.rig.take_granted(other, 1)[0];
-        jobs.reject(first, "");
-        jobs.rig.run_for(2 * HOUR_MS);
-        jobs.rig.apply(&Record::Redrive {
-            topic: jobs.rig.queue.dead_topic("t", "other").unwrap(),
-            source_topic: "t",
-            subscription: "other",
-            filter: DeadFilter::default(),
-            rate_per_s: None,
-            target: RedriveTarget::Subscription,
-        });
-        jobs.pass(1_000);
-        for lease in jobs.rig.take_granted(other, 2) {
-            assert!(jobs.ack(lease, "8"));
-        }
-        assert_eq!(jobs.explain(0).result.as_deref(), Some("8"));
-
-        jobs.sub = own;
-        let forgotten = jobs.explain(0);
-        assert_eq!((forgotten.outcome.is_some(), forgotten.result), (comes_back, None));
-        assert_eq!(jobs.explain(1).result.as_deref(), Some("7"));
-        jobs.pass(1_000);
+    // The other subscription keeps only the second message, and so the run of both endings.
+    jobs.sub = other;
+    let first = jobs.rig.take_granted(other, 1)[0];
+    jobs.reject(first, "");
+    jobs.rig.run_for(2 * HOUR_MS);
+    jobs.rig.apply(&Record::Redrive {
+        topic: jobs.rig.queue.dead_topic("t", "other").unwrap(),
+        source_topic: "t",
+        subscription: "other",
+        filter: DeadFilter::default(),
+        rate_per_s: None,
+        target: RedriveTarget::Subscription,
+    });
+    jobs.pass(1_000);
+    for lease in jobs.rig.take_granted(other, 2) {
+        assert!(jobs.ack(lease, "8"));
     }
+    assert_eq!(jobs.explain(0).result.as_deref(), Some("8"));
+
+    jobs.sub = own;
+    let forgotten = jobs.explain(0);
+    assert_eq!((forgotten.outcome.is_some(), forgotten.result), (false, None));
+    assert_eq!(jobs.explain(1).result.as_deref(), Some("7"));
+    jobs.pass(1_000);
 }

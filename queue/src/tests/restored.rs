@@ -26,11 +26,9 @@ fn a_producer_that_the_original_opened_later_cannot_resume_a_new_one() {
 
 #[test]
 fn a_bulk_action_gets_no_id_that_the_original_may_have_given_out() {
-    for (level, is_skipped) in [(Level::First, false), (Level::Accounting, true)] {
-        let mut rig = Rig::at(level);
-        rig.apply(&Record::Restored);
-        assert_eq!(rig.queue.bulk_actions.next > 1_000_000, is_skipped);
-    }
+    let mut rig = Rig::new();
+    rig.apply(&Record::Restored);
+    assert!(rig.queue.bulk_actions.next > 1_000_000);
 }
 
 #[test]
@@ -51,16 +49,14 @@ fn sessions_end_and_their_messages_return_without_a_failed_attempt() {
 #[test]
 fn taken_messages_return_without_a_failed_attempt() {
     for kind in [crate::LeaseKind::Native, crate::LeaseKind::Visibility] {
-        for (level, expected) in [(Level::First, &[][..]), (Level::Accounting, &[(1, 1); 2])] {
-            let mut rig = Rig::at(level);
-            let topic = rig.topic("t");
-            let sub = rig.sub(topic, "s");
-            rig.publish(topic, 2);
-            assert_eq!(rig.take(sub, kind, 600_000).len(), 2);
-            rig.apply(&Record::Restored);
-            let again = rig.take(sub, kind, 600_000);
-            let counts: Vec<_> = again.iter().map(|it| (it.attempt, it.receives)).collect();
-            assert_eq!(counts, expected);
-        }
+        let mut rig = Rig::new();
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        rig.publish(topic, 2);
+        assert_eq!(rig.take(sub, kind, 600_000).len(), 2);
+        rig.apply(&Record::Restored);
+        let again = rig.take(sub, kind, 600_000);
+        let counts: Vec<_> = again.iter().map(|it| (it.attempt, it.receives)).collect();
+        assert_eq!(counts, [(1, 1); 2]);
     }
 }

@@ -185,21 +185,19 @@ fn a_unique_key_is_claimed_again_by_a_second_run_and_freed_by_a_cancel() {
 }
 
 #[test]
-fn both_edits_need_a_subscription_and_level_2() {
-    for (level, is_allowed) in [(Level::First, false), (Level::Accounting, true)] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let messages = Collection::Subscription(rig.sub(topic, "s"));
-        let resolves = |collection: &Collection, edit: &Edit| {
-            let change = rig.queue.resolve_change(collection, edit, "", rig.now);
-            change.is_ok()
-        };
-        for edit in [Edit::cancel_running(), EditAction::RunAgain.into()] {
-            assert_eq!(resolves(&messages, &edit), is_allowed);
-            assert!(!resolves(&Collection::Delayed(topic), &edit));
-        }
-        let mut run_now = Edit::from(EditAction::RunNow);
-        run_now.running = true;
-        assert!(!resolves(&messages, &run_now));
+fn both_edits_need_a_subscription() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let messages = Collection::Subscription(rig.sub(topic, "s"));
+    let resolves = |collection: &Collection, edit: &Edit| {
+        let change = rig.queue.resolve_change(collection, edit, "", rig.now);
+        change.is_ok()
+    };
+    for edit in [Edit::cancel_running(), EditAction::RunAgain.into()] {
+        assert!(resolves(&messages, &edit));
+        assert!(!resolves(&Collection::Delayed(topic), &edit));
     }
+    let mut run_now = Edit::from(EditAction::RunNow);
+    run_now.running = true;
+    assert!(!resolves(&messages, &run_now));
 }

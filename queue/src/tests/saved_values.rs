@@ -357,21 +357,6 @@ fn at_the_brokers_limit_the_jobs_that_have_begun_go_on() {
 }
 
 #[test]
-fn a_save_needs_level_5() {
-    let mut jobs = Jobs::new(Rig::at(Level::Tasks));
-    let lease = jobs.start();
-    assert_eq!(jobs.save(lease, "page", "1"), Err(ErrorCode::Version));
-    let record = SaveRecord {
-        subscription: jobs.sub,
-        lease,
-        lease_ms: None,
-        values: vec![SavedValue::new("page", "1").into()],
-    };
-    assert_eq!(jobs.rig.apply_save(record), Err(ErrorCode::Version));
-    assert!(!jobs.has_rows());
-}
-
-#[test]
 fn the_cost_of_a_save_depends_on_neither_earlier_saves_nor_other_names() {
     let mut jobs = Jobs::new(Rig::large());
     let disk = Disk::default();
@@ -424,19 +409,16 @@ fn values_wait_for_a_snapshot_instead_of_outgrowing_the_memory() {
 #[test]
 fn the_values_of_a_library_leave_the_application_all_its_names() {
     const TOO_MANY: Result<(), ErrorCode> = Err(ErrorCode::TooLarge);
-    for (level, expected) in [(Level::Outages, TOO_MANY), (Level::NEWEST, Ok(()))] {
-        let mut jobs = Jobs::new(Rig::at(level));
-        let lease = jobs.start();
-        let mut save = |prefix: &str, count: usize| {
-            let values = (0..count).map(|nth| SavedValue::new(format!("{prefix}{nth}"), "1"));
-            jobs.rig.save(jobs.sub, lease, values.collect())
-        };
-        save("millpond:", 1).unwrap();
-        assert_eq!(save("step", 1_000), expected);
-        if expected.is_ok() {
-            assert_eq!(save("other", 1), TOO_MANY);
-            assert_eq!(save("millpond:", 128), Ok(()));
-            assert_eq!(save("millpond:", 129), TOO_MANY);
-        }
-    }
+    let mut jobs = Jobs::new(Rig::new());
+    let lease = jobs.start();
+    let mut save = |prefix: &str, count: usize| {
+        let values = (0..count).map(|nth| SavedValue::new(format!("{prefix}{nth}"), "1"));
+        jobs.rig.save(jobs.sub, lease, values.collect())
+    };
+    save("millpond:", 1).unwrap();
+    assert_eq!(save("step", 1_000), Ok(()));
+
+    assert_eq!(save("other", 1), TOO_MANY);
+    assert_eq!(save("millpond:", 128), Ok(()));
+    assert_eq!(save("millpond:", 129), TOO_MANY);
 }

@@ -109,35 +109,29 @@ fn a_refused_creation_leaves_nothing_behind() {
 
 #[test]
 fn a_queue_starts_after_the_messages_that_were_deleted_with_its_predecessor() {
-    for (level, expected) in [(Level::First, 3), (Level::Accounting, 1)] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic_with("a", TopicConfig::default());
-        rig.publish_messages(topic, &messages(2));
-        let (_, subscription) = rig.create("a", QueueChange::default());
-        assert_eq!(rig.backlogs([subscription]), [2]);
-        let other = rig.sqs_queue(SqsQueueRecord::Create {
-            topic: "a".into(),
-            subscription: "lagging".into(),
-            change: QueueChange::default(),
-        });
-        other.unwrap();
-        rig.sqs_queue(SqsQueueRecord::Delete { subscription }).unwrap();
-        rig.publish_messages(topic, &messages(1));
-        rig.restart_from_snapshot();
-        let (_, subscription) = rig.create("a", QueueChange::default());
-        assert_eq!(rig.backlogs([subscription]), [expected]);
-    }
+    let mut rig = Rig::new();
+    let topic = rig.topic_with("a", TopicConfig::default());
+    rig.publish_messages(topic, &messages(2));
+    let (_, subscription) = rig.create("a", QueueChange::default());
+    assert_eq!(rig.backlogs([subscription]), [2]);
+    let other = rig.sqs_queue(SqsQueueRecord::Create {
+        topic: "a".into(),
+        subscription: "lagging".into(),
+        change: QueueChange::default(),
+    });
+    other.unwrap();
+    rig.sqs_queue(SqsQueueRecord::Delete { subscription }).unwrap();
+    rig.publish_messages(topic, &messages(1));
+    rig.restart_from_snapshot();
+    let (_, subscription) = rig.create("a", QueueChange::default());
+    assert_eq!(rig.backlogs([subscription]), [1]);
 }
 
 #[test]
-fn a_queue_has_the_default_backoff_except_at_the_first_level() {
-    for (level, expected) in
-        [(Level::First, Backoff::Fixed { wait_ms: 0 }), (Level::Accounting, Backoff::default())]
-    {
-        let mut rig = Rig::at(level);
-        let (_, sub) = rig.create("a", QueueChange::default());
-        assert_eq!(rig.queue.subscription_config(sub).unwrap().backoff, expected);
-    }
+fn a_queue_has_the_default_backoff() {
+    let mut rig = Rig::new();
+    let (_, sub) = rig.create("a", QueueChange::default());
+    assert_eq!(rig.queue.subscription_config(sub).unwrap().backoff, Backoff::default());
 }
 
 #[test]
@@ -255,35 +249,31 @@ fn a_move_keeps_its_rate_across_a_restart_and_stops_when_cancelled() {
 
 #[test]
 fn a_move_leaves_an_ordered_key_whose_first_message_is_in_flight() {
-    for (level, expected) in [(Level::Failures, [1, 2]), (Level::NEWEST, [2, 1])] {
-        let mut rig = Rig::at(level);
-        let (topic, from) = rig.create_ordered("from", QueueChange::default());
-        let (destination, to) = rig.create_ordered("to", QueueChange::default());
-        rig.publish_messages(topic, &[keyed("a")]);
-        assert_eq!(rig.take(from, Visibility, 60_000).len(), 1);
-        rig.publish_messages(topic, &[keyed("a"), keyed("b")]);
-        rig.start_move(from, Some(destination), None);
-        rig.run();
-        assert_eq!(rig.backlogs([from, to]), expected);
-    }
+    let mut rig = Rig::new();
+    let (topic, from) = rig.create_ordered("from", QueueChange::default());
+    let (destination, to) = rig.create_ordered("to", QueueChange::default());
+    rig.publish_messages(topic, &[keyed("a")]);
+    assert_eq!(rig.take(from, Visibility, 60_000).len(), 1);
+    rig.publish_messages(topic, &[keyed("a"), keyed("b")]);
+    rig.start_move(from, Some(destination), None);
+    rig.run();
+    assert_eq!(rig.backlogs([from, to]), [2, 1]);
 }
 
 #[test]
 fn a_move_that_names_the_ordered_source_returns_a_dead_letter_to_its_place() {
-    for (level, expected) in [(Level::Failures, [1, 2]), (Level::NEWEST, [0, 1])] {
-        let mut rig = Rig::at(level);
-        let (_, dlq) = rig.create("dlq", QueueChange::default());
-        let (topic, sub) = rig.create_ordered("a", link("dlq"));
-        rig.publish_messages(topic, &[keyed("a")]);
-        assert_eq!(rig.fail_all(sub), 1);
-        rig.publish_messages(topic, &[keyed("a")]);
-        rig.start_move(dlq, Some(topic), None);
-        rig.run();
-        let unfinished = &rig.queue.subscriptions[&sub];
-        let first = unfinished.next_unfinished(0);
-        assert_eq!([first, unfinished.next_unfinished(first + 1)], expected);
-        assert_eq!(rig.backlogs([dlq, sub]), [0, 2]);
-    }
+    let mut rig = Rig::new();
+    let (_, dlq) = rig.create("dlq", QueueChange::default());
+    let (topic, sub) = rig.create_ordered("a", link("dlq"));
+    rig.publish_messages(topic, &[keyed("a")]);
+    assert_eq!(rig.fail_all(sub), 1);
+    rig.publish_messages(topic, &[keyed("a")]);
+    rig.start_move(dlq, Some(topic), None);
+    rig.run();
+    let unfinished = &rig.queue.subscriptions[&sub];
+    let first = unfinished.next_unfinished(0);
+    assert_eq!([first, unfinished.next_unfinished(first + 1)], [0, 1]);
+    assert_eq!(rig.backlogs([dlq, sub]), [0, 2]);
 }
 
 #[test]

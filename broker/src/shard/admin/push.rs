@@ -92,7 +92,7 @@ pub(super) fn change_secrets<'a>(
 ) -> Planned<'a, PushSecrets> {
     let (subscription, rules) = find(queue, topic, name)?;
     let update = Record::SubscriptionUpdate { subscription, patch: SubscriptionPatch::default() };
-    let record = subscriptions::with_rules(queue, update, change(rules)?)?;
+    let record = subscriptions::with_rules(update, change(rules)?);
     let topic = topic.to_owned();
     let name = name.to_owned();
     Ok(Plan::new(record, move |queue, _, _| secrets(queue, &topic, &name)))

@@ -153,7 +153,7 @@ pub(super) fn create<'a>(
         warnings.extend(finished_warning(queue, topic.id));
     }
     let record = Record::SubscriptionCreate { topic: topic.id, name, config, start };
-    Ok(then_show(with_rules(queue, record, rules)?, &create.at).warn(warnings))
+    Ok(then_show(with_rules(record, rules), &create.at).warn(warnings))
 }
 
 /// Returns the warning for a new subscription at the start of a topic that still stores finished messages.
@@ -206,7 +206,7 @@ pub(super) fn update<'a>(
         resolve(Some(&current), change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     push::check_url(change, origins)?;
     let (patch, rules) = resolved.update(&at.topic, &at.subscription);
-    let record = with_rules(queue, Record::SubscriptionUpdate { subscription, patch }, rules)?;
+    let record = with_rules(Record::SubscriptionUpdate { subscription, patch }, rules);
     let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
     let topic = at.topic.clone();
     let name = at.subscription.clone();
@@ -264,17 +264,12 @@ pub fn position(start: StartAt) -> Result<StartPosition, WireError> {
     }
 }
 
-pub(super) fn with_rules<'a>(
-    queue: &Queue,
-    record: Record<'a>,
-    rules: SubscriptionRules,
-) -> Result<Record<'a>, WireError> {
-    let rules = queue.loggable_subscription_rules(rules)?;
+pub(super) fn with_rules(record: Record<'_>, rules: SubscriptionRules) -> Record<'_> {
     if rules.is_empty() {
-        return Ok(record);
+        return record;
     }
     let record = record.with_rules(Rules::Subscription(rules));
-    Ok(record.expect("the record configures a subscription"))
+    record.expect("the record configures a subscription")
 }
 
 fn then_show<'a>(record: Record<'a>, at: &Target) -> Plan<'a, SubscriptionDetails> {

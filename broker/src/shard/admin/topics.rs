@@ -103,7 +103,6 @@ pub(super) fn create<'a>(queue: &Queue, create: &'a CreateTopic) -> Planned<'a, 
     let resolved = resolve(None, change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     let warnings = resolved.warnings(None, [], Spelling::Keys);
     let TopicSettings { config, rules } = resolved.settings;
-    let rules = queue.loggable_topic_rules(rules)?;
     Ok(then_show(Record::TopicCreate { name, config }, rules, name).warn(warnings))
 }
 
@@ -122,7 +121,6 @@ pub(super) fn update<'a>(
     let configs = subscriptions.iter().map(|one| (&*one.name, &one.config));
     let warnings = resolved.warnings(view.dead_letters, configs, Spelling::Keys);
     let (patch, rules) = resolved.update();
-    let rules = queue.loggable_topic_rules(rules)?;
     Ok(then_show(Record::TopicUpdate { topic, patch }, rules, &update.name).warn(warnings))
 }
 

@@ -3,7 +3,6 @@
 use millpond_protocol::{ErrorCode, WireError};
 
 use crate::effect::Applied;
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Declared, DeclaredObject, DeclaredRecord};
 use crate::state::dirty;
@@ -26,10 +25,6 @@ impl Queue {
     /// Checks that a record may be logged. The check sees only the records that have been applied,
     /// so the records of one commit group may together exceed the size limit.
     pub fn check_declared(&self, record: &DeclaredRecord) -> Result<(), WireError> {
-        if !self.has_level(Level::Causes) {
-            let text = "settings follow the code only from feature level 3; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
         if self.declarations.bytes_with(&record.object, &record.declared) > DECLARED_BYTES_MAX {
             let text = format!(
                 "the declarations of all applications have reached their limit of {} MiB; delete unused topics or schedules",

@@ -1,7 +1,7 @@
 //! Applies the rules that create, change and remove a subscription's filter and lanes.
 
-use millpond_protocol::rules::{SubscriptionRules, TaskOrder, rate_fields};
-use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::{SubscriptionId, Timestamp};
 
 use crate::apply::unknown_subscription;
 use crate::effect::{Applied, Effect};
@@ -44,54 +44,6 @@ impl Queue {
         }
         self.wake(id);
         Applied::Done
-    }
-
-    /// Returns the changes in a form that may be logged at the current feature level, or an error
-    /// if they need a higher one. A member that has not been upgraded cannot decode a rate per key,
-    /// a rate per day, an order of tasks or an expiry.
-    pub fn loggable_subscription_rules(
-        &self,
-        mut changes: SubscriptionRules,
-    ) -> Result<SubscriptionRules, WireError> {
-        self.check_push_level(&changes)?;
-        if !self.has_level(Level::Holds) && changes.expire_after_ms.take() > Some(0) {
-            let text = "the setting `expire_after` needs feature level 7; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
-        if let Err(error) = self.check_task_level()
-            && changes.task_order.take().is_some_and(|it| it != TaskOrder::Auto)
-        {
-            return Err(error);
-        }
-        if let Some(per_day) = changes.rate_per_day {
-            (changes.rate_per_hour, changes.rate_per_day) =
-                rate_fields(self.storable_rate(per_day)?);
-        }
-        if let Some(per_day) = changes.rate_per_key_per_day {
-            (changes.rate_per_key_per_hour, changes.rate_per_key_per_day) =
-                rate_fields(self.storable_rate(per_day)?);
-        }
-        if self.has_level(Level::Causes) {
-            return Ok(changes);
-        }
-        let burst = changes.burst_per_key.take().map(u64::from);
-        if changes.rate_per_key_per_hour.take().max(burst) > Some(0) {
-            let text = "a rate per key needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
-        Ok(changes)
-    }
-
-    /// Returns a rate per day as it can be stored. Below `Level::Tasks`, it is rounded down to a whole number per hour.
-    pub fn storable_rate(&self, per_day: u64) -> Result<u64, WireError> {
-        match per_day {
-            _ if self.has_level(Level::Tasks) => Ok(per_day),
-            1..24 => {
-                let text = "a rate below 1/h needs feature level 4; upgrade every member, and run `millpond cluster upgrade`";
-                Err(WireError::new(ErrorCode::InvalidPolicy, text))
-            }
-            _ => Ok(per_day - per_day % 24),
-        }
     }
 
     /// Changes a subscription's rules, which the caller has checked, and brings its state into line with them.

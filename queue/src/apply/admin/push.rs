@@ -8,7 +8,6 @@ use millpond_protocol::push::PUSH_SECRETS_MAX;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Backoff, ErrorCode, Jitter, SubscriptionId, Timestamp, WireError};
 
-use crate::level::Level;
 use crate::queue::Queue;
 
 /// A subscription whose messages the broker posts to a URL.
@@ -51,7 +50,7 @@ impl Queue {
         self.subscriptions.push_revision()
     }
 
-    /// Returns the time at which the rules of [`Level::Causes`] began to apply to a subscription's
+    /// Returns the time at which the rules of `Level::Causes` began to apply to a subscription's
     /// topic.
     #[must_use]
     pub fn causes_since(&self, id: SubscriptionId) -> Option<Timestamp> {
@@ -78,15 +77,6 @@ impl Queue {
         let label = |version| (version, format!("{}/{}/{version}{identity}", topic.name, sub.name));
         let versions = sub.rules.active_secret_versions();
         versions.into_iter().map(label).collect()
-    }
-
-    /// Refuses changes that mention a push rule while a member may be too old to decode them. Call this before logging.
-    pub fn check_push_level(&self, changes: &SubscriptionRules) -> Result<(), WireError> {
-        if !changes.mentions_push() || self.has_level(Level::Accounting) {
-            return Ok(());
-        }
-        let text = "push delivery needs feature level 2; upgrade every member, and run `millpond cluster upgrade`";
-        Err(WireError::new(ErrorCode::InvalidPolicy, text))
     }
 
     /// Pauses every push subscription, so that a copy of a broker does not call the original's endpoints.

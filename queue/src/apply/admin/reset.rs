@@ -58,7 +58,7 @@ impl Queue {
                     rate_per_s: redrive.rate_per_s,
                     target: redrive.target,
                 };
-                self.redrive(at, request, Some(redrive.counts))
+                self.redrive(request, Some(redrive.counts))
             }
         }
     }

@@ -7,7 +7,6 @@ use super::lanes::rule_conflict;
 use crate::apply::consume::flow::needs_queue_mode;
 use crate::apply::unknown_topic;
 use crate::effect::{Applied, Effect};
-use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Record, Rules, WithRules};
 use crate::state::dirty;
@@ -81,28 +80,13 @@ impl Queue {
             Rules::Subscription(rules) => rules,
         };
         rules.check().map_err(invalid)?;
-        self.loggable_subscription_rules(rules.clone()).map_err(Applied::Error)?;
+        self.legacy_check_rules(rules).map_err(Applied::Error)?;
         if needs_queue_mode(rules) && self.configures_stream(record) {
             let text = "push delivery, order by key, fair sharing, priorities, filters, an order of tasks, rate limits, circuit breakers, \
                         limits on retries and dropping expired messages need a queue subscription, but this is a stream subscription";
             return Err(Applied::error(ErrorCode::WrongMode, text));
         }
         self.conflict_in(record, rules).map_or(Ok(()), |text| Err(invalid(text)))
-    }
-
-    /// Returns the changes in a form that may be logged at the current feature level, or an error
-    /// if they need a higher one. A member that has not been upgraded cannot decode the rules
-    /// `history` and `drop_unsubscribed`.
-    pub fn loggable_topic_rules(&self, mut changes: TopicRules) -> Result<TopicRules, WireError> {
-        if !self.has_level(Level::Causes) && changes.history_ms.take().is_some_and(|ms| ms > 0) {
-            let text = "the setting `history` needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
-        if !self.has_level(Level::Holds) && changes.drop_unsubscribed.take() == Some(true) {
-            let text = "the setting `drop_unsubscribed` needs feature level 7; upgrade every member, and run `millpond cluster upgrade`";
-            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-        }
-        Ok(changes)
     }
 
     /// Updates a topic's rules without checking them.

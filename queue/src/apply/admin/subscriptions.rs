@@ -429,14 +429,9 @@ impl Queue {
         self.scheduler.breakers_changed.remove(&id);
         self.mark_blocks_stale(sub.topic, 0..sub.ack_floor);
         self.forget_moves(id);
-        for timer in [
-            Timer::Subscription,
-            Timer::TimedLeases,
-            Timer::Takers,
-            Timer::Move,
-            Timer::Breaker,
-            Timer::Idle,
-        ] {
+        for timer in
+            [Timer::Subscription, Timer::TimedLeases, Timer::Takers, Timer::Breaker, Timer::Idle]
+        {
             self.scheduler.timers.drop(timer(id));
         }
         sub.closed_chunks().for_each(|chunk| self.dirty.mark(chunk));

@@ -3,10 +3,11 @@
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::TaskRules;
-use millpond_protocol::{Offset, SubscriptionId, Timestamp, WireError};
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
 use smallvec::SmallVec;
 
 use crate::effect::{Applied, Effect};
+use crate::level::Level;
 use crate::limits::UNRUNNABLE_REPORTED_MS;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{TaskChange, TaskNames, TaskRecord};
@@ -28,7 +29,9 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Applied {
         let id = record.subscription;
-        let applied = self.check_task_queue(id);
+        let applied = self
+            .check_task_queue(id)
+            .and_then(|()| self.legacy_require(Level::Tasks, ErrorCode::InvalidPolicy));
         let applied = applied.and_then(|()| self.change_tasks(at, id, &record.change, out));
         self.wake(id);
         applied.map_or_else(Applied::Error, |()| Applied::Done)

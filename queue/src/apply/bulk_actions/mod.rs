@@ -177,11 +177,7 @@ impl Queue {
             Some(_) => (key, &mut action.pace, BulkActionRate::Unlimited, None),
             None => (key, &mut action.pace, action.plan.rate, action.resumes_at),
         });
-        let legacy = self.bulk_actions.legacy.iter_mut();
-        let legacy = legacy.map(|(key, action)| {
-            (key, &mut action.pace, BulkActionRate::per_second(action.rate_per_s), None)
-        });
-        for (key, pace, rate, resumes_at) in running.chain(legacy) {
+        for (key, pace, rate, resumes_at) in running {
             *pace = BulkActionPace::resumed(rate, now);
             pace.not_before = pace.not_before.max(resumes_at.unwrap_or(now));
             self.scheduler.timers.arm(Timer::BulkAction(*key), pace.not_before);

@@ -13,7 +13,7 @@ use crate::effect::{Applied, Effect};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection};
-use crate::state::bulk_actions::action::{BulkAction, BulkActionPace, MoveDetails};
+use crate::state::bulk_actions::action::{BulkAction, MoveDetails};
 use crate::state::dirty;
 use crate::state::subscription::ledger::Cause;
 use crate::state::subscription::sqs_queue::{MoveState, MoveTask, MoveView};
@@ -63,13 +63,7 @@ impl Queue {
             state: MoveState::Running,
         };
         let next = sub.next_unfinished(0);
-        let task = MoveTask {
-            view: view.clone(),
-            destination,
-            next,
-            end,
-            pace: BulkActionPace::default(),
-        };
+        let task = MoveTask { view: view.clone(), destination, next, end };
         if self.has_level(Level::Causes) {
             self.add_move(id, task)
         } else {
@@ -83,7 +77,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id) else {
             return;
         };
-        let MoveTask { view, destination, next, end, pace } = task;
+        let MoveTask { view, destination, next, end } = task;
         let topic = self.topics.get(&sub.topic).map(|topic| topic.name.to_string());
         let plan = BulkActionPlan {
             topic: topic.unwrap_or_default(),
@@ -99,7 +93,6 @@ impl Queue {
         let mut action = BulkAction::new(plan, next.min(end)..end);
         action.counted = view.total;
         action.changed = view.moved;
-        action.pace = pace;
         action.task = Some(MoveDetails {
             started_at: view.started_at,
             destination: destination.zip(view.destination),

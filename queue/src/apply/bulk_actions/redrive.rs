@@ -23,12 +23,11 @@ pub(in crate::apply) struct RedriveRequest<'a> {
 impl Queue {
     pub(in crate::apply) fn redrive(
         &mut self,
-        at: RecordMeta,
         request: RedriveRequest<'_>,
         counts: Option<LetterCounts>,
     ) -> Applied {
         if !self.has_level(Level::Causes) {
-            return self.legacy_redrive(at, request, counts);
+            return self.legacy_redrive(request, counts);
         }
         let RedriveRequest { topic, source_topic, subscription, filter, rate_per_s, target } =
             request;

@@ -57,7 +57,7 @@ impl Queue {
         started_at: Timestamp,
         now: Timestamp,
     ) -> Result<(), WireError> {
-        self.check_saving_level()?;
+        self.legacy_require(Level::Outages, ErrorCode::Version)?;
         check_save_limits(&record.values)?;
         let offset = record.lease.offset.0;
         let level = self.rule_level();

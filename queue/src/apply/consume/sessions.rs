@@ -25,7 +25,6 @@ use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta, Scheduler};
 use crate::record::{EndedLeases, FailureHistory, FailureKind, LeaseKind, LeaseRange, OffsetRun};
 use crate::rules::messages::leases::{StartMode, set_started};
-use crate::state::bulk_actions::action::BulkActionPace;
 use crate::state::dirty::{self, Dirty};
 use crate::state::session::{Live, Session};
 use crate::state::subscription::Subscription;
@@ -65,10 +64,6 @@ impl Queue {
             self.scheduler.timers.arm(Timer::Subscription(sub.id), at.timestamp);
             if let Some(deadline) = sub.leases.first_deadline() {
                 self.scheduler.timers.arm(Timer::TimedLeases(sub.id), deadline);
-            }
-            if let Some(task) = sub.sqs_queue.running_move() {
-                task.pace = BulkActionPace::default();
-                self.scheduler.timers.arm(Timer::Move(sub.id), at.timestamp);
             }
             // Takes that were waiting ended with their clients' connections.
             if let Some(topic) = self.topics.get_mut(&sub.topic) {
@@ -218,9 +213,6 @@ impl Queue {
         sub.dispatch.sessions_with_credit.remove(&id);
         if !clean {
             sub.dispatch.suspects_acked = 0;
-        }
-        if sub.dispatch.is_draining(id) {
-            sub.dispatch.draining = None;
         }
         let runs = sub.leases.of(id);
         for run in &runs {

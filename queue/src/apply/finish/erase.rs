@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp};
 
 use crate::apply::unknown_subscription;
 use crate::effect::Applied;
@@ -26,7 +26,7 @@ impl Queue {
         offsets: &[Offset],
         before: Timestamp,
     ) -> Applied {
-        if let Err(error) = self.check_erasure_level() {
+        if let Err(error) = self.legacy_require(Level::Tasks, ErrorCode::InvalidPolicy) {
             return Applied::Error(error);
         }
         let Some((sub, topic)) = self.subscription_and_topic(id) else {

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use millpond_protocol::call::BulkActionState;
 
 use crate::effect::Applied;
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{BulkOperation, Collection, EditRecord, Record};
 use crate::state::history::Task;
@@ -32,8 +31,7 @@ impl Queue {
             Record::DeadPurge { topic, .. } => *topic,
             other => self.topic_of_reset(BulkOperation::of(other)?)?,
         };
-        let is_kept =
-            self.has_level(Level::Accounting) && self.topics.get(&topic)?.history_ms() > 0;
+        let is_kept = self.topics.get(&topic)?.history_ms() > 0;
         (is_kept && !name.is_empty()).then_some(Record::Operator { name })
     }
 

@@ -16,9 +16,10 @@ mod members;
 mod returns;
 mod rights;
 
-use millpond_protocol::Timestamp;
+use millpond_protocol::{ErrorCode, Timestamp};
 
 use crate::effect::{Applied, Effect};
+use crate::level::Level;
 use crate::limits::{GROUP_RECHECK_MS, GROUP_STEP_COST_MAX};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{GroupId, GroupsRecord};
@@ -56,7 +57,7 @@ impl Queue {
         record: &GroupsRecord,
         out: &mut Vec<Effect>,
     ) -> Applied {
-        if let Err(error) = self.check_group_level() {
+        if let Err(error) = self.legacy_require(Level::Outages, ErrorCode::InvalidPolicy) {
             return Applied::Error(error);
         }
         match record {

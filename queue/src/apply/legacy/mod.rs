@@ -1,4 +1,4 @@
-//! Rules that exist only to replay older records, and for clusters that have not raised their feature level yet.
+//! Rules that exist only to replay the records of levels that are no longer served.
 //!
 //! Every entry point starts with `legacy_`, so that a caller shows which of its branches are old.
 
@@ -6,6 +6,7 @@ mod breaker;
 mod delays;
 mod evict;
 pub(super) mod lease_end;
+mod levels;
 mod limit;
 mod moves;
 mod redrive;

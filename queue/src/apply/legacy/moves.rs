@@ -8,7 +8,6 @@ use crate::limits::MOVE_TASKS_MAX;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty;
 use crate::state::subscription::sqs_queue::{MoveState, MoveTask, MoveView};
-use crate::state::volatile::timers::Timer;
 
 impl Queue {
     /// Turns the move tasks into bulk actions.
@@ -32,7 +31,6 @@ impl Queue {
         }
         moves.push(task);
         self.dirty.mark(dirty::sqs_queue(id, 0));
-        self.scheduler.timers.arm(Timer::Move(id), self.last);
     }
 
     pub(in crate::apply) fn legacy_cancel_move(
@@ -71,11 +69,9 @@ impl Queue {
             }
         }
         self.stats.counters.redriven += moved;
-        // Other messages may have been blocked by the retry entries of the moved ones, or by a
-        // session being drained for one of them.
+        // Other messages may have been blocked by the retry entries of the moved ones.
         self.wake(id);
         if let Some(task) = self.running_move(id, task) {
-            task.pace.proposed = false;
             task.view.moved += moved;
             task.next = task.next.max(next.0);
             match failure {
@@ -85,7 +81,6 @@ impl Queue {
             }
         }
         self.dirty.mark(dirty::sqs_queue(id, 0));
-        self.scheduler.timers.arm(Timer::Move(id), at.timestamp);
         Applied::Done
     }
 

@@ -18,10 +18,15 @@ use crate::state::dirty;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Turns the redrives into bulk actions, under the same numbers and timers.
+    /// Turns the redrives into bulk actions, under the same numbers. They go on as after a startup.
     pub(in crate::apply) fn legacy_upgrade_redrives(&mut self) {
         for (key, redrive) in std::mem::take(&mut self.bulk_actions.legacy) {
-            self.bulk_actions.all.insert(key, redrive.to_bulk_action());
+            let mut action = redrive.to_bulk_action();
+            if action.is_running() {
+                action.pace = BulkActionPace::resumed(action.plan.rate, self.last);
+                self.scheduler.timers.arm(Timer::BulkAction(key), action.pace.not_before);
+            }
+            self.bulk_actions.all.insert(key, action);
         }
         self.dirty.mark(dirty::LEGACY_REDRIVES);
         self.dirty.mark(dirty::BULK_ACTIONS);
@@ -29,7 +34,6 @@ impl Queue {
 
     pub(in crate::apply) fn legacy_redrive(
         &mut self,
-        at: RecordMeta,
         request: RedriveRequest<'_>,
         counts: Option<LetterCounts>,
     ) -> Applied {
@@ -62,7 +66,6 @@ impl Queue {
             done: 0,
             finished: false,
             cancelled: false,
-            pace: BulkActionPace::default(),
         };
         redrive.finished = redrive.total == 0 || redrivable == 0;
         self.bulk_actions.next += 1;
@@ -71,7 +74,6 @@ impl Queue {
         self.bulk_actions.legacy.insert(key, redrive);
         self.forget_redrives();
         self.dirty.mark(dirty::LEGACY_REDRIVES);
-        self.scheduler.timers.arm(Timer::BulkAction(key), at.timestamp);
         Applied::Redrive(view)
     }
 
@@ -83,10 +85,9 @@ impl Queue {
         next: Offset,
         out: &mut Vec<Effect>,
     ) -> Applied {
-        let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
+        let Some(redrive) = self.bulk_actions.legacy.get(&key) else {
             return unknown_redrive();
         };
-        redrive.pace.proposed = false;
         self.dirty.mark(dirty::LEGACY_REDRIVES);
         if redrive.finished {
             return Applied::Redrive(redrive.view(key));
@@ -119,7 +120,6 @@ impl Queue {
         redrive.finished = redrive.next >= redrive.end || redrive.done >= redrive.total;
         let view = redrive.view(key);
         self.forget_redrives();
-        self.scheduler.timers.arm(Timer::BulkAction(key), at.timestamp);
         Applied::Redrive(view)
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use millpond_protocol::ack_and_publish::{AckAndPublishResult, OutputRun};
 use millpond_protocol::call::task_in;
-use millpond_protocol::{MessageView, Offset, TopicId};
+use millpond_protocol::{ErrorCode, MessageView, Offset, TopicId};
 
 use super::claims::{Placed, appended_runs};
 use crate::effect::{AppendedRun, Applied};
@@ -32,7 +32,7 @@ impl Queue {
         for (publish, _) in record.publishes() {
             self.release_reservation(&publish);
         }
-        if let Err(error) = self.check_group_level() {
+        if let Err(error) = self.legacy_require(Level::Outages, ErrorCode::InvalidPolicy) {
             return Applied::Error(error);
         }
         let publishes = record.publishes().map(|(publish, _)| publish);

@@ -15,7 +15,6 @@
 
 mod first_deliveries;
 mod incoming;
-mod isolation;
 mod lanes;
 mod overtaken;
 mod probes;
@@ -131,9 +130,6 @@ impl Queue {
         out: &mut Vec<Proposal>,
     ) -> PassResult {
         let nothing = PassResult { dispatched: 0, more: false };
-        // With more delays over than this, `EndDelays` records bring the rest into `ready_set`.
-        let matured_max =
-            if self.has_level(Level::Accounting) { DELAY_ENDINGS_MAX } else { usize::MAX };
         let level = self.rule_level();
         let fair_from = self.subscriptions.fair_from();
         let Some(sub) = self.subscriptions.get_mut(&id) else {
@@ -168,7 +164,8 @@ impl Queue {
         // A message that is being logged may replace one that was not due at its timestamp, which must not start.
         let matured_by =
             if topic.claims.is_replacement_admitted { now.min(self.last) } else { now };
-        let matured = topic.delays.ready(matured_by).take(matured_max);
+        // With more delays over than this, `EndDelays` records bring the rest into `ready_set`.
+        let matured = topic.delays.ready(matured_by).take(DELAY_ENDINGS_MAX);
         let has_no_rival = sub.dispatch.sessions_with_credit.is_empty();
         let expected = has_no_rival.then_some(&self.scheduler.expected);
         let acked = expected.and_then(|expected| expected.acked.get(&id));
@@ -273,9 +270,8 @@ impl Dispatcher<'_> {
             return 0;
         }
         let mut dispatched = 0;
-        // No session becomes empty during a pass, so after one failed attempt at isolation there is no need to try
-        // again.
-        let mut try_isolated = true;
+        // No session gains room for a suspect during a pass, so after one failed attempt there is no need to try again.
+        let mut tries_suspects = true;
         loop {
             let free = self.sub.free_leases_after(self.expected_acks);
             let free = free.min(budget - dispatched);
@@ -286,13 +282,8 @@ impl Dispatcher<'_> {
             if self.only.is_some() {
                 return self.serve_taker(free);
             }
-            try_isolated = try_isolated
-                && if self.level >= Level::Causes {
-                    self.dispatch_suspect()
-                } else {
-                    self.dispatch_isolated()
-                };
-            let given = if try_isolated {
+            tries_suspects = tries_suspects && self.dispatch_suspect();
+            let given = if tries_suspects {
                 1
             } else if self.sub.dispatch.takers.is_empty() {
                 self.serve_next_session(free)

@@ -42,21 +42,9 @@ pub(super) struct PushProbe {
 impl Position {
     /// Returns the position of a task's next job of this kind if that is a probe, unless it is the first in line.
     pub fn of_task(sub: &Subscription, scope: Scope, kind: JobKind) -> Option<Self> {
-        if let Some((_, streak)) = sub.probed_streaks(scope, kind).next() {
-            let between = Self::Between(mix(streak.last_at.0));
-            return [None, Some(Self::Newest), Some(between)][streak.errors as usize % 3];
-        }
-        let task = sub.tasks()?.row(scope.0);
-        let outage = task.breaker.outage()?;
-        match (kind, outage.untried_probes) {
-            (JobKind::Untried, nth) if outage.is_holding => {
-                [None, Some(Self::Newest), Some(Self::Between(mix(nth)))][(nth % 3) as usize]
-            }
-            (JobKind::Untried, _) => None,
-            (JobKind::Tried, _) => {
-                (task.jobs.ready > TRIED_IN_TURN_MAX).then(|| Self::Between(mix(outage.probe_at.0)))
-            }
-        }
+        let (_, streak) = sub.probed_streaks(scope, kind).next()?;
+        let between = Self::Between(mix(streak.last_at.0));
+        [None, Some(Self::Newest), Some(between)][streak.errors as usize % 3]
     }
 
     /// Tries this position in a range, and then earlier ones in doubling steps, until `find` has a result.
@@ -150,12 +138,9 @@ impl Dispatcher<'_> {
     ///
     /// A load balancer takes turns too. In step with it, every retry could meet the one dead server of two, and look bad.
     pub(super) fn swaps_turn(&self, nth: u64) -> bool {
-        let retries = match self.sub.tasks() {
-            _ if self.sub.has_pushers_breaker(self.level) => self.sub.retries.waiting(),
-            Some(tasks) => tasks.marks.len(),
-            None => 0,
-        };
-        retries >= SWAP_FROM && is_out_of_turn(mix(self.now.0 ^ nth))
+        self.sub.has_pushers_breaker(self.level)
+            && self.sub.retries.waiting() >= SWAP_FROM
+            && is_out_of_turn(mix(self.now.0 ^ nth))
     }
 
     /// Its lease moves the cursor, and the messages that it passes then wait in `ready_set`.

@@ -30,14 +30,10 @@ impl Dispatcher<'_> {
             let later = (Bound::Excluded(after), Bound::Unbounded);
             let next = dispatch.sessions_with_credit.range(later).next();
             after = *next.or(dispatch.sessions_with_credit.first())?;
-            let Some(session) = self.sessions.get_mut(&after) else {
+            let Some(session) = self.sessions.get(&after) else {
                 dispatch.sessions_with_credit.remove(&after);
                 continue;
             };
-            // The isolated message has been settled, so the session may take others again.
-            if session.live.isolated.is_some() && session.is_empty() {
-                session.live.isolated = None;
-            }
             let capacity = session.capacity(self.average_bytes, self.unsent_max);
             if capacity == 0 {
                 dispatch.sessions_with_credit.remove(&after);

@@ -17,8 +17,6 @@ use crate::state::subscription::tasks::JobKind;
 impl Dispatcher<'_> {
     /// Proposes one suspect. Returns false if none is due or no session can take it.
     pub(super) fn dispatch_suspect(&mut self) -> bool {
-        // A drain may have begun before the level was raised.
-        self.sub.dispatch.draining = None;
         let Some(range) = self.isolated_range() else {
             return false;
         };
@@ -52,10 +50,17 @@ impl Dispatcher<'_> {
     /// Returns the session that may take this suspect, and in which a crash would interrupt the fewest messages.
     fn session_for_suspect(&self, offset: u64) -> Option<SessionId> {
         let allowance = if self.must_be_alone(offset) { 1 } else { self.suspect_allowance() };
-        self.isolation_candidates()
-            .filter_map(|id| self.sessions.get(&id))
+        // Prefer sessions that are not stuck. A stuck one would get the message repeatedly until it reached
+        // `max_deliveries`.
+        let mut all = self.sub.sessions.iter().filter_map(|id| self.sessions.get(id));
+        let any_accepts = all.any(|session| session.live.accepts_messages());
+        let with_credit = self.sub.dispatch.sessions_with_credit.iter();
+        with_credit
+            .filter_map(|id| self.sessions.get(id))
             .filter(|session| {
-                self.sub.session_allowance(session, self.now) > 0
+                session.capacity(self.average_bytes, self.unsent_max) > 0
+                    && (!any_accepts || session.live.accepts_messages())
+                    && self.sub.session_allowance(session, self.now) > 0
                     && self.has_room_for_suspect(session, allowance)
             })
             .min_by_key(|session| {

@@ -7,7 +7,6 @@ use millpond_protocol::{Delivery, Offset};
 
 use super::{Dispatcher, ReadyRange, total};
 use crate::effect::Proposal;
-use crate::level::Level;
 use crate::policy::due_by;
 use crate::record::{LeaseKind, LeaseRange, Record, TakeRecord};
 use crate::state::subscription::takers::Taker;
@@ -58,12 +57,11 @@ impl Dispatcher<'_> {
             lease_ms: taker.lease_ms,
             ranges: leases.collect(),
         };
-        let record =
-            if self.level >= Level::Causes && self.worker_takes.open.contains_key(&taker.id) {
-                Record::WorkerTake(take)
-            } else {
-                Record::Take(take)
-            };
+        let record = if self.worker_takes.open.contains_key(&taker.id) {
+            Record::WorkerTake(take)
+        } else {
+            Record::Take(take)
+        };
         self.out.push(Proposal::Take { record, taker });
         total(&ranges)
     }

@@ -15,7 +15,6 @@ use millpond_protocol::limits::{EDIT_OFFSETS_MAX, LONG_DELAY_MS_MAX};
 use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 
 pub use self::select::{Candidate, CandidateRow, Search, Selected};
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Change, Collection, EditItem, EditRecord, Record, views};
 use crate::rules::admin::edits::filtered_copy;
@@ -80,20 +79,9 @@ impl Queue {
             (Collection::Delayed(_), Change::CancelRunning | Change::RunAgain) => {
                 malformed("a message runs in one subscription; name the subscription")
             }
-            (_, Change::CancelRunning | Change::RunAgain) if !self.has_level(Level::Accounting) => {
-                let text = "cancelling a running message and running one again need feature level 2; upgrade every member, and run `millpond cluster upgrade`";
-                Err(WireError::new(ErrorCode::InvalidPolicy, text))
-            }
-            (_, Change::DeadLetterRunning { .. }) if !self.has_level(Level::Outages) => {
-                let text = "dead-lettering a running message needs feature level 5; upgrade every member, and run `millpond cluster upgrade`";
-                Err(WireError::new(ErrorCode::InvalidPolicy, text))
-            }
             (_, Change::Reschedule(at)) if *at > now.plus_ms(LONG_DELAY_MS_MAX) => {
                 let text = "the new due time is more than 366 days ahead; choose an earlier one";
                 Err(WireError::new(ErrorCode::InvalidPolicy, text))
-            }
-            (_, &Change::Reschedule(at)) => {
-                self.check_delay_level(at.ms_since(now)).map(|()| change)
             }
             _ => Ok(change),
         }
@@ -238,8 +226,7 @@ impl Queue {
         target: RedriveTarget,
     ) -> Option<Record<'static>> {
         let id = self.dead_letter_at(dead, offset)?.subscription_id;
-        (target == RedriveTarget::Subscription && self.has_level(Level::Tasks))
-            .then(|| EditRecord::AddressNext(id).into())
+        (target == RedriveTarget::Subscription).then(|| EditRecord::AddressNext(id).into())
     }
 
     /// Adds the history to each message that is to be dead-lettered, so that the record alone describes its death.

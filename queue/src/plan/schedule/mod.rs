@@ -31,7 +31,6 @@ pub use self::silent::SilentSchedule;
 pub use self::slots::Calendar;
 use self::slots::Slots;
 pub use self::view::{CronSchedule, ScheduleTotals};
-use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{
@@ -320,7 +319,7 @@ impl Queue {
     /// Returns whether a schedule was created at `Level::Holds` or later.
     fn has_strict_fields(&self, name: &str) -> bool {
         let created_at = self.schedule_names.get(name).map(|(_, id)| Timestamp(*id));
-        self.has_level(Level::Holds) && created_at.is_none_or(|at| at >= self.strict_fields_from)
+        created_at.is_none_or(|at| at >= self.strict_fields_from)
     }
 
     /// Refuses a message that is larger than its topic may ever hold.

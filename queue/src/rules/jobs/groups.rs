@@ -8,7 +8,7 @@ use std::ops::Range;
 use millpond_protocol::call::{EditResult, TokenLimits};
 use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::scope::Action;
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use crate::level::Level;
 use crate::queue::Queue;
@@ -19,12 +19,6 @@ use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 
 impl Queue {
-    pub(crate) fn check_group_level(&self) -> Result<(), WireError> {
-        let text = "running a job after others needs feature level 5; upgrade every member, and run `millpond cluster upgrade`";
-        let has_level = self.has_level(Level::Outages).then_some(());
-        has_level.ok_or_else(|| WireError::new(ErrorCode::InvalidPolicy, text))
-    }
-
     /// Returns whether the message that was published at `body` is a follow-up that has not been allowed to run. A copy
     /// of it would run at once.
     #[must_use]

@@ -23,14 +23,6 @@ impl Queue {
         let (run, term) = self.timed_lease(id, lease)?;
         (run.session == LeaseKind::Native.holder()).then_some(term)
     }
-
-    pub(crate) fn check_saving_level(&self) -> Result<(), WireError> {
-        if self.has_level(Level::Outages) {
-            return Ok(());
-        }
-        let text = "steps and saved values need feature level 5; upgrade every member, then run `millpond cluster upgrade`";
-        Err(WireError::new(ErrorCode::Version, text))
-    }
 }
 
 /// Checks the limits that do not depend on a job's earlier values.

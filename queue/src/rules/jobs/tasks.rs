@@ -28,15 +28,9 @@ impl Queue {
                 ErrorCode::WrongMode,
                 "a stream subscription has no tasks; use a queue subscription",
             ),
-            Some(_) => return self.check_task_level(),
+            Some(_) => return Ok(()),
         };
         Err(WireError::new(code, text))
-    }
-
-    pub(crate) fn check_task_level(&self) -> Result<(), WireError> {
-        let text = "the settings of tasks need feature level 4; upgrade every member, and run `millpond cluster upgrade`";
-        let has_level = self.has_level(Level::Tasks).then_some(());
-        has_level.ok_or_else(|| WireError::new(ErrorCode::InvalidPolicy, text))
     }
 
     /// Checks that the tasks of a worker have rows, or can get them.

@@ -4,7 +4,6 @@
 
 use millpond_protocol::{SubscriptionId, Timestamp};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
@@ -57,10 +56,7 @@ impl Queue {
     /// counting the times that it became a dead letter. A redrive therefore leaves the result
     /// unchanged, whereas running the message again or replaying it changes the result.
     pub(crate) fn rerun_of(&self, sub: &Subscription, offset: u64) -> Option<Timestamp> {
-        let topic = self
-            .topics
-            .get(&sub.topic)
-            .filter(|_| sub.rules.is_push() && self.has_level(Level::Causes))?;
+        let topic = self.topics.get(&sub.topic).filter(|_| sub.rules.is_push())?;
         let endings = sub.history.endings(offset, topic);
         let ending = endings.iter().rfind(|it| it.cause != Cause::DeadLettered);
         // If the endings were erased, a tombstone has taken their place.

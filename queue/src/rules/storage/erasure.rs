@@ -2,7 +2,7 @@
 //!
 //! Replay depends on this file, so a change to a result needs a new [`Level`](crate::level::Level).
 
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 use crate::level::Level;
 use crate::queue::Queue;
@@ -36,12 +36,6 @@ impl Queue {
         task.last_failure.as_ref().is_some_and(|last| {
             !last.error.is_empty() && last.at <= by && self.is_gone(sub.id, Offset(last.offset))
         })
-    }
-
-    pub(crate) fn check_erasure_level(&self) -> Result<(), WireError> {
-        let text = "removing finished messages needs feature level 4; upgrade every member, and run `millpond cluster upgrade`";
-        let has_level = self.has_level(Level::Tasks).then_some(());
-        has_level.ok_or_else(|| WireError::new(ErrorCode::InvalidPolicy, text))
     }
 }
 

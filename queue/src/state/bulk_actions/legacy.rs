@@ -6,7 +6,7 @@ use millpond_protocol::TopicId;
 use millpond_protocol::control::{DeadFilter, RedriveTarget, RedriveView};
 use serde::{Deserialize, Serialize};
 
-use super::action::{BulkAction, BulkActionPace};
+use super::action::BulkAction;
 use crate::record::{BulkActionPlan, BulkActionRate, Change};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,9 +24,6 @@ pub struct Redrive {
     pub done: u64,
     pub finished: bool,
     pub cancelled: bool,
-    /// Volatile: when the next step may be proposed, and whether one is pending.
-    #[serde(skip)]
-    pub pace: BulkActionPace,
 }
 
 impl Redrive {
@@ -56,7 +53,6 @@ impl Redrive {
         action.counted = self.total;
         action.changed = self.done;
         action.is_cancelled = self.cancelled;
-        action.pace = self.pace.clone();
         if self.finished && !self.cancelled {
             action.skip_rest();
         }

@@ -54,8 +54,6 @@ pub struct Live {
     pub early_starts: Vec<ProcessingClock>,
     /// The number of messages in proposals that are not applied yet.
     pub proposed: u64,
-    /// The message that the session is processing in isolation.
-    pub isolated: Option<u64>,
     /// The suspects that it was given and has not acked, by offset. Some of these leases may have ended.
     pub suspects: BTreeMap<u64, Delivery>,
     /// A cap on the session's leases, set when its unstarted messages exceed `hold_max`. It begins as the number of
@@ -271,7 +269,6 @@ impl Session {
             lease_ms,
             read,
             proposed: self.live.proposed,
-            isolated: self.live.isolated,
             suspects: std::mem::take(&mut self.live.suspects),
             ..Live::default()
         };

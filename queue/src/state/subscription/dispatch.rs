@@ -40,9 +40,6 @@ pub struct DispatchState {
     pub last_served: SessionId,
     /// The sessions that may still have credit.
     pub sessions_with_credit: BTreeSet<SessionId>,
-    /// The session that is being drained so that it can take a message in isolation, and when that began. An inner
-    /// `None` is the pause between drain rounds. See `dispatch/ready/isolation.rs`.
-    pub draining: Option<(Option<SessionId>, Timestamp)>,
     /// The offset up to which `max_age` expirations have been proposed.
     pub age_proposed: u64,
     /// The expiry of redriven messages has been proposed and not applied yet.
@@ -174,10 +171,6 @@ impl DispatchState {
     pub fn after_skipped(&self, cursor: u64) -> u64 {
         let (from, to) = self.skipped;
         if from <= cursor { cursor.max(to) } else { cursor }
-    }
-
-    pub fn is_draining(&self, id: SessionId) -> bool {
-        self.draining.is_some_and(|(draining, _)| draining == Some(id))
     }
 
     /// Forgets which offsets were skipped as expired, because a policy change may have revived them.

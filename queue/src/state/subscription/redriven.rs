@@ -78,10 +78,6 @@ impl Arrivals {
         self.by_time.keys(from..)
     }
 
-    pub fn first_from(&self, offset: u64) -> Option<u64> {
-        self.by_offset.first_in(offset..)
-    }
-
     pub fn get(&self, offset: u64) -> Option<Timestamp> {
         let at = (!self.is_empty()).then(|| self.by_offset.get(offset));
         at.flatten().map(|at| *at)

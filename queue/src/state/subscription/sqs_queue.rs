@@ -6,7 +6,7 @@ use std::sync::Arc;
 use millpond_protocol::{Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
-use crate::state::bulk_actions::action::{BulkAction, BulkActionPace};
+use crate::state::bulk_actions::action::BulkAction;
 
 /// Text that an API stores with a subscription, by key. The queue's rules never depend on it.
 pub type Labels = BTreeMap<String, String>;
@@ -33,8 +33,6 @@ pub struct MoveTask {
     /// The next offset to examine, and the end of the task's range.
     pub next: u64,
     pub end: u64,
-    #[serde(skip)]
-    pub pace: BulkActionPace,
 }
 
 /// A move task and its progress.

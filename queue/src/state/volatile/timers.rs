@@ -22,8 +22,6 @@ pub enum Timer {
     TimedLeases(SubscriptionId),
     /// A waiting take reaches its deadline.
     Takers(SubscriptionId),
-    /// The next step of a move task below `Level::Causes`.
-    Move(SubscriptionId),
     /// The circuit breaker has opened, so prefetched messages must be called back.
     Breaker(SubscriptionId),
     /// The next step of a seek, a purge or a deletion.

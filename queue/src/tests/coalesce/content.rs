@@ -28,15 +28,6 @@ fn the_newest_payload_runs_in_the_place_of_the_first() {
 }
 
 #[test]
-fn another_payload_is_a_repeat_below_level_7() {
-    let mut rig = Rig::at(Level::Failures);
-    let topic = rig.topic("t");
-    rig.sub(topic, "s");
-    assert_eq!(placed(&rig.append_keyed(topic, &[price(1), price(2)])), [(0, true), (0, false)]);
-    assert_eq!(rig.send_coalescing(topic, price(3)), (0, false));
-}
-
-#[test]
 fn a_send_that_differs_only_in_its_ids_is_a_repeat() {
     let (mut rig, topic, _) = with_subscription();
     let later = || price(1).delay(60 * SECOND);

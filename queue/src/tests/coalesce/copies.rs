@@ -249,28 +249,21 @@ fn a_job_that_is_moved_away_and_back_keeps_its_key() {
 }
 
 #[test]
-fn a_copy_ranks_by_its_own_offset_only_until_the_upgrade_to_level_5() {
-    let upgrade: fn(&mut Case) = |case| _ = case.rig.apply(&Record::Level(Level::Outages.number()));
+fn a_copy_from_around_the_upgrade_does_not_outrank_a_newer_retry() {
+    let upgrade: fn(&mut Case) = |case| _ = case.rig.apply(&Record::Level(Level::NEWEST.number()));
     let resend: fn(&mut Case) = Case::resend;
-    for (steps, left) in
-        [(vec![resend], vec![]), (vec![resend, upgrade], vec![1]), (vec![upgrade, resend], vec![1])]
-    {
+    for steps in [[resend, upgrade], [upgrade, resend]] {
         let mut case = Case::with_newer_retry(Level::Tasks);
         steps.iter().for_each(|step| step(&mut case));
         case.run(2, Action::Ack);
-        assert_eq!(case.after_backoff(), left);
+        assert_eq!(case.after_backoff(), [1]);
     }
 }
 
 #[test]
 fn a_newer_success_discards_the_values_of_a_dead_job_and_a_failure_does_not() {
-    let cases = [
-        (Level::NEWEST, Action::Ack, false),
-        (Level::NEWEST, failure(Some(BACKOFF_MS)), true),
-        (Level::Outages, Action::Ack, true),
-    ];
-    for (level, action, has_values) in cases {
-        let mut case = Case::with_dead_values(level);
+    for (action, has_values) in [(Action::Ack, false), (failure(Some(BACKOFF_MS)), true)] {
+        let mut case = Case::with_dead_values(Level::NEWEST);
         case.send();
         case.run(2, action);
         assert_eq!(case.has_values(1), has_values);
@@ -288,7 +281,7 @@ fn an_older_success_leaves_the_values_of_a_dead_job() {
 #[test]
 fn values_from_before_the_upgrade_are_discarded_too() {
     let mut case = Case::with_dead_values(Level::Outages);
-    case.rig.apply(&Record::Level(Level::Failures.number()));
+    case.rig.apply(&Record::Level(Level::NEWEST.number()));
     case.send();
     case.run(2, Action::Ack);
     assert!(!case.has_values(1));

@@ -120,10 +120,10 @@ fn message(text: &'static str) -> Message {
 fn a_success_replaces_the_older_debounced_jobs_of_its_key_from_level_8_on() {
     let mut wrong = Vec::new();
     for (script, wanted, earlier) in SCRIPTS {
-        let levels = [Level::Failures, Level::Holds, Level::Successors];
+        let levels = [Level::Holds, Level::Successors];
         let saved = levels.map(|level| Editor::run(level, script));
         let earlier = earlier.unwrap_or(wanted);
-        if saved != [earlier, earlier, wanted] {
+        if saved != [earlier, wanted] {
             wrong.push((script, saved));
         }
     }

@@ -356,13 +356,3 @@ fn a_topic_without_subscriptions_keeps_one_message_for_each_key() {
     rig.wait(5_000);
     assert_eq!(rig.offsets(), [2]);
 }
-
-#[test]
-fn a_coalesce_key_needs_its_feature_level() {
-    let mut rig = Rig::at(Level::Accounting);
-    let topic = rig.topic("t");
-    for message in [unique(), debounced()] {
-        let outcome = rig.append_keyed(topic, &[message]);
-        assert_eq!(code(&outcome), Some(ErrorCode::InvalidPolicy));
-    }
-}

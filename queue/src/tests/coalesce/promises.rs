@@ -126,8 +126,8 @@ impl Sent {
 }
 
 impl History {
-    fn new(level: Level, layouts: &[SubscriptionRules]) -> Self {
-        let mut rig = Rig::at(level);
+    fn new(layouts: &[SubscriptionRules]) -> Self {
+        let mut rig = Rig::new();
         let topic = rig.topic("t");
         let subs = layouts.iter().zip(["a", "b"]).map(|(rules, name)| {
             let sub = rig.ruled_sub(topic, name, rules.clone());
@@ -332,7 +332,7 @@ fn every_send_is_followed_by_a_run_that_honors_it() {
     let layouts = prop::collection::vec(prop::sample::select(layouts), 1..3);
     let histories = (layouts, prop::collection::vec(step(), 0..60));
     let result = runner.run(&histories, |(layouts, steps)| {
-        History::new(Level::NEWEST, &layouts).run(&steps);
+        History::new(&layouts).run(&steps);
         Ok(())
     });
     result.unwrap();
@@ -340,7 +340,7 @@ fn every_send_is_followed_by_a_run_that_honors_it() {
 
 #[test]
 #[should_panic(expected = "no job stands for")]
-fn the_checker_rejects_the_rule_of_level_3() {
+fn the_checker_rejects_a_dropped_send_that_no_job_stands_for() {
     let later = Wishes {
         coalesce_key: Some("k"),
         ordering_key: "x",
@@ -350,6 +350,10 @@ fn the_checker_rejects_the_rule_of_level_3() {
         attempts: ATTEMPTS,
     };
     let now = Wishes { delay_ms: Some(0), ..later };
-    let steps = [later, now].map(|wishes| Step::Send(vec![vec![wishes]]));
-    History::new(Level::Causes, &[SubscriptionRules::new()]).run(&steps);
+    let mut history = History::new(&[SubscriptionRules::new()]);
+    history.send(&[vec![later]]);
+    // The debt of a send that is dropped, although the stored job is due much later.
+    let sent = Sent { wishes: now, at: history.rig.now, position: 1 };
+    history.subs[0].2.debts.push(Debt { sent, has_run: false });
+    history.run(&[Step::Wait(0)]);
 }

@@ -193,8 +193,8 @@ fn each_subscription_merges_and_runs_at_its_own_pace() {
 }
 
 /// Returns a subscription with a history, in which job 0 has been replaced by 1, and that by 2, which has succeeded.
-fn with_finished_series(level: Level) -> (Rig, TopicId, SubscriptionId) {
-    let mut rig = Rig::at(level);
+fn with_finished_series() -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::new();
     let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let sub = rig.sub(topic, "s");
@@ -215,26 +215,23 @@ fn replacements(rig: &Rig, topic: TopicId) -> [Option<u64>; 3] {
 
 #[test]
 fn a_job_that_is_replaced_again_leaves_the_others_their_successor() {
-    for (level, again, expected) in [
-        (Level::Failures, 0, [Some(3), Some(3), None]),
-        (Level::NEWEST, 0, [Some(3), Some(2), None]),
-        (Level::NEWEST, 1, [Some(2), Some(3), None]),
-        (Level::NEWEST, 2, [Some(3); 3]),
-    ] {
-        let (mut rig, topic, sub) = with_finished_series(level);
+    for (again, expected) in
+        [(0, [Some(3), Some(2), None]), (1, [Some(2), Some(3), None]), (2, [Some(3); 3])]
+    {
+        let (mut rig, topic, sub) = with_finished_series();
         rig.edit(&Collection::Subscription(sub), Change::RunAgain, &[again]);
         let running = rig.take_granted(sub, 1);
         rig.act(sub, running[0], failure(Some(60_000))).unwrap();
         // The success of a newer job replaces the retry.
         rig.send_coalescing(topic, unique());
         assert_eq!(rig.work_off(sub), [3]);
-        assert_eq!(replacements(&rig, topic), expected, "{level:?}, job {again}");
+        assert_eq!(replacements(&rig, topic), expected, "job {again}");
     }
 }
 
 #[test]
 fn a_replaced_job_that_runs_again_has_its_own_outcome() {
-    let (mut rig, topic, sub) = with_finished_series(Level::NEWEST);
+    let (mut rig, topic, sub) = with_finished_series();
     rig.edit(&Collection::Subscription(sub), Change::RunAgain, &[0]);
     assert_eq!(replacements(&rig, topic), [None, Some(2), None]);
     assert_eq!(rig.work_off(sub), [0]);
@@ -349,12 +346,8 @@ fn a_send_is_no_repeat_of_a_replayed_job() {
 }
 
 /// Sends a job, and then `delayed`, which runs early and is replayed within its delay: while it runs, or after its success.
-fn replaying_delayed(
-    level: Level,
-    delayed: Message,
-    is_running: bool,
-) -> (Rig, TopicId, SubscriptionId) {
-    let mut rig = Rig::at(level);
+fn replaying_delayed(delayed: Message, is_running: bool) -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::new();
     let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
     let subscription = rig.sub(topic, "s");
@@ -380,26 +373,21 @@ fn replaying_delayed(
 
 #[test]
 fn a_job_that_is_replayed_within_its_delay_is_not_replaced_when_it_is_due() {
-    for (level, runs) in [(Level::NEWEST, &[1, 2][..]), (Level::Tasks, &[2])] {
-        for is_running in [false, true] {
-            let (mut rig, topic, sub) =
-                replaying_delayed(level, unique().delay(5 * SECOND), is_running);
-            rig.run_for(6_000);
-            assert_eq!(rig.send_coalescing(topic, unique()), (2, true));
-            assert_eq!(rig.work_off(sub), runs, "{level:?}, {is_running}");
-        }
+    for is_running in [false, true] {
+        let (mut rig, topic, sub) = replaying_delayed(unique().delay(5 * SECOND), is_running);
+        rig.run_for(6_000);
+        assert_eq!(rig.send_coalescing(topic, unique()), (2, true));
+        assert_eq!(rig.work_off(sub), [1, 2], "{is_running}");
     }
 }
 
 #[test]
 fn a_job_that_is_replayed_within_its_delay_merges_with_no_delayed_send() {
     for delayed in [unique().delay(5 * SECOND), debounced()] {
-        for (level, runs) in [(Level::NEWEST, 2), (Level::Tasks, 1)] {
-            let (mut rig, topic, sub) = replaying_delayed(level, delayed.clone(), false);
-            rig.send_coalescing(topic, delayed.clone());
-            rig.run_for(6_000);
-            assert_eq!(rig.work_off(sub).len(), runs, "{level:?}");
-        }
+        let (mut rig, topic, sub) = replaying_delayed(delayed.clone(), false);
+        rig.send_coalescing(topic, delayed.clone());
+        rig.run_for(6_000);
+        assert_eq!(rig.work_off(sub).len(), 2);
     }
 }
 
@@ -488,19 +476,12 @@ fn a_cancelled_handler_keeps_its_key_until_it_has_stopped() {
 }
 
 #[test]
-fn level_3_keeps_its_rules_and_its_jobs_absorb_nothing_after_the_upgrade() {
+fn a_job_from_level_3_absorbs_nothing_after_the_upgrade() {
     let mut rig = Rig::at(Level::Causes);
     let topic = rig.topic("t");
-    let sub = rig.sub(topic, "s");
-    let outcome = rig.append_keyed(topic, &[unique(), unique().with_priority(9).delay(SECOND)]);
-    assert_eq!(placed(&outcome), [(0, true), (0, false)]);
-    for offset in 0..2 {
-        assert_eq!(offsets(&rig.take_granted(sub, 10)), [offset]);
-        rig.send_coalescing(topic, unique());
-    }
-    assert!(!rig.queue.delivers_after_commit(sub));
-
-    rig.apply(&Record::Level(Level::Tasks.number()));
-    assert_eq!(rig.send_coalescing(topic, unique()), (3, true));
-    assert_eq!(rig.send_coalescing(topic, unique()), (3, false));
+    rig.sub(topic, "s");
+    assert_eq!(rig.send_coalescing(topic, unique()), (0, true));
+    rig.apply(&Record::Level(Level::NEWEST.number()));
+    assert_eq!(rig.send_coalescing(topic, unique()), (1, true));
+    assert_eq!(rig.send_coalescing(topic, unique()), (1, false));
 }

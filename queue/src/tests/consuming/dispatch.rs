@@ -251,21 +251,23 @@ fn a_run_of_delayed_messages_is_skipped_in_one_step() {
 }
 
 #[test]
-fn a_suspect_without_an_empty_session_is_examined_once_per_pass() {
+fn a_suspect_that_no_session_has_room_for_is_examined_once_per_pass() {
     const BUSY: u64 = 50;
-    let mut rig = Rig::at(Level::Accounting);
+    let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
-    rig.publish(topic, 2);
-    rig.consumer(sub, 100, 2);
-    rig.run();
-    rig.report_started(100, 2);
-    rig.publish(topic, BUSY);
+    rig.publish(topic, BUSY + 1);
+    for session in [100, 101] {
+        rig.consumer(sub, session, BUSY + 1);
+        rig.run();
+        rig.report_started(session, BUSY + 1);
+        rig.queue.detach(SessionId(session), rig.now);
+        rig.run_for(20_000);
+    }
+    // Each session gets the one suspect that it may hold, which leaves one over.
     (1..=BUSY).for_each(|session| rig.consumer(sub, session, 1));
     assert_eq!(rig.run().len() as u64, BUSY);
     (1..=BUSY).for_each(|session| rig.report_started(session, 1));
-    rig.queue.detach(SessionId(100), rig.now);
-    rig.run_for(10_100);
     rig.publish(topic, BUSY);
     (1..=BUSY).for_each(|session| rig.grant(session, 2));
     let (given, lookups) = lookups(&mut rig, sub);

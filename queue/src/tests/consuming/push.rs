@@ -47,7 +47,7 @@ fn the_revision_changes_with_the_list_and_with_nothing_else() {
 }
 
 #[test]
-fn push_rules_need_a_queue_subscription_and_the_second_level() {
+fn push_rules_need_a_queue_subscription() {
     let none = SubscriptionRules::new;
     for rules in [
         push(),
@@ -56,21 +56,17 @@ fn push_rules_need_a_queue_subscription_and_the_second_level() {
         none().push_reject_codes([400]),
         none().push_secret_versions([2]),
     ] {
-        for (level, mode, expected) in [
-            (Level::First, SubscriptionMode::Queue, Some(ErrorCode::InvalidPolicy)),
-            (Level::Accounting, SubscriptionMode::Stream, Some(ErrorCode::WrongMode)),
-            (Level::Accounting, SubscriptionMode::Queue, None),
+        for (mode, expected) in [
+            (SubscriptionMode::Stream, Some(ErrorCode::WrongMode)),
+            (SubscriptionMode::Queue, None),
         ] {
-            let mut rig = Rig::at(level);
+            let mut rig = Rig::new();
             let topic = rig.topic("t");
             let config = SubscriptionConfig { mode, ..SubscriptionConfig::default() };
             let sub = rig.sub_with(topic, "s", config);
             assert_eq!(code(&rig.set_rules(sub, rules.clone())), expected);
         }
     }
-    // An older member could not decode a removal either.
-    let old = Rig::at(Level::First);
-    assert!(old.queue.check_push_level(&none().push_url("")).is_err());
 }
 
 #[test]
@@ -120,12 +116,8 @@ fn settle_as(rig: &mut Rig, sub: SubscriptionId, consumer: &str, action: Action)
 
 #[test]
 fn a_default_code_opens_the_breaker_unless_the_pusher_can_give_excuses() {
-    for (level, consumer, opens) in [
-        (Level::Accounting, PUSH_CONSUMER, true),
-        (Level::Causes, "worker", true),
-        (Level::Causes, PUSH_CONSUMER, false),
-    ] {
-        let (mut rig, sub) = pushed_at(level);
+    for (consumer, opens) in [("worker", true), (PUSH_CONSUMER, false)] {
+        let (mut rig, sub) = pushed_at(Level::NEWEST);
         let nack = Action::Nack { delay_ms: None, code: 502, reason: String::new() };
         settle_as(&mut rig, sub, consumer, nack);
         assert_eq!(rig.queue.is_breaker_open(sub), opens);
@@ -135,7 +127,7 @@ fn a_default_code_opens_the_breaker_unless_the_pusher_can_give_excuses() {
 
 #[test]
 fn an_excused_failure_costs_nothing_and_only_an_outage_opens_the_breaker() {
-    let (mut rig, sub) = pushed_at(Level::Causes);
+    let (mut rig, sub) = pushed_at(Level::NEWEST);
     let deferred = Excuse::Deferred.nack(429, String::new(), Some(500));
     for _ in 0..3 {
         settle_as(&mut rig, sub, PUSH_CONSUMER, deferred.clone());
@@ -147,11 +139,11 @@ fn an_excused_failure_costs_nothing_and_only_an_outage_opens_the_breaker() {
     let opened_by = rig.queue.breaker_status(sub).unwrap().opened_by;
     assert_eq!((opened_by.unwrap().code, rig.view(sub).dead), (502, 0));
 
-    let (mut rig, sub) = pushed_at(Level::Causes);
+    let (mut rig, sub) = pushed_at(Level::NEWEST);
     settle_as(&mut rig, sub, "worker", deferred.clone());
     assert_eq!(rig.view(sub).dead, 1);
 
-    let (mut rig, sub) = pushed_at(Level::Causes);
+    let (mut rig, sub) = pushed_at(Level::NEWEST);
     rig.set_rules(sub, SubscriptionRules::new().push_url(""));
     settle_as(&mut rig, sub, PUSH_CONSUMER, deferred);
     assert_eq!(rig.view(sub).dead, 1, "a worker only shares the name");
@@ -166,7 +158,7 @@ fn probe_wait_ms(rig: &Rig, sub: SubscriptionId) -> u64 {
 #[test]
 fn a_429_for_a_probe_closes_the_breaker() {
     for (is_fair, code) in [(false, 429), (true, 429), (false, 503), (true, 503)] {
-        let mut rig = Rig::at(Level::Causes);
+        let mut rig = Rig::new();
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");
         rig.set_rules(sub, push().breaker_codes(PUSH_BREAKER_CODES).fair(is_fair));
@@ -201,35 +193,31 @@ fn a_413_or_422_for_a_probe_closes_the_breaker_and_costs_an_attempt_from_level_8
 
 #[test]
 fn subscriptions_that_fail_together_do_not_probe_together() {
-    let mut rig = Rig::at(Level::Causes);
+    let mut rig = Rig::new();
     let topic = rig.topic("t");
     let subs = Vec::from_iter((0..50).map(|nth| rig.sub(topic, &format!("s{nth}"))));
     for sub in &subs {
         rig.set_rules(*sub, push().breaker_codes(PUSH_BREAKER_CODES));
     }
     rig.publish(topic, 1);
-    for wait_ms in [5_000, 10_000] {
+    for _ in 0..2 {
         let mut tenths = std::collections::BTreeSet::new();
         for sub in &subs {
             let nack = Excuse::Outage.nack(502, String::new(), None);
             settle_as(&mut rig, *sub, PUSH_CONSUMER, nack);
             let found_ms = probe_wait_ms(&rig, *sub);
-            assert!((wait_ms / 2 - 1..=wait_ms).contains(&found_ms));
+            assert!((2_000..=5_000).contains(&found_ms), "{found_ms}");
             tenths.insert(found_ms / 100);
         }
         assert!(tenths.len() >= 15, "{tenths:?}");
-        rig.wait(wait_ms + 1);
+        rig.wait(5_001);
     }
 }
 
 #[test]
-fn from_level_4_on_the_first_probe_is_the_newest_message_and_its_ack_closes_the_breaker() {
-    let layouts = [push(), push().priorities(true), push().fair(true)];
-    for (level, rules) in [Level::Causes, Level::Tasks]
-        .into_iter()
-        .flat_map(|level| layouts.clone().map(|rules| (level, rules)))
-    {
-        let mut rig = Rig::at(level);
+fn the_first_probe_is_the_newest_message_and_its_ack_closes_the_breaker() {
+    for rules in [push(), push().priorities(true), push().fair(true)] {
+        let mut rig = Rig::new();
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "s");
         rig.set_rules(sub, rules.clone().breaker_codes(PUSH_BREAKER_CODES));
@@ -239,10 +227,8 @@ fn from_level_4_on_the_first_probe_is_the_newest_message_and_its_ack_closes_the_
         rig.publish(topic, 20);
         rig.wait(5_001);
         settle_as(&mut rig, sub, PUSH_CONSUMER, Action::Ack);
-        let is_newest = rig.queue.subscriptions[&sub].is_finished(20);
-        assert_eq!(is_newest, level == Level::Tasks, "{rules:?}");
-        let is_closed = rig.queue.breaker_status(sub).unwrap().state == "closed";
-        assert_eq!(is_closed, level == Level::Tasks || rules.is_fair());
+        assert!(rig.queue.subscriptions[&sub].is_finished(20), "{rules:?}");
+        assert_eq!(rig.queue.breaker_status(sub).unwrap().state, "closed");
         let others = rig.take_leases(sub, LeaseKind::Native, 9_000);
         assert!(!others.is_empty(), "the messages that it has passed follow");
     }
@@ -277,24 +263,22 @@ fn a_new_ordered_key_is_the_next_probe_however_many_keys_have_failed() {
 }
 
 #[test]
-fn from_level_4_on_the_wait_between_probes_grows_with_the_outage() {
-    for (level, expected) in [(Level::Causes, 29_000..=60_000), (Level::Tasks, 2_000..=5_000)] {
-        let (mut rig, sub) = pushed_at(level);
-        for _ in 0..10 {
-            let nack = Excuse::Outage.nack(502, String::new(), None);
-            settle_as(&mut rig, sub, PUSH_CONSUMER, nack);
-            let wait_ms = probe_wait_ms(&rig, sub);
-            rig.wait(wait_ms + 2);
-        }
+fn the_wait_between_probes_grows_with_the_outage() {
+    let (mut rig, sub) = pushed_at(Level::NEWEST);
+    for _ in 0..10 {
         let nack = Excuse::Outage.nack(502, String::new(), None);
         settle_as(&mut rig, sub, PUSH_CONSUMER, nack);
-        assert!(expected.contains(&probe_wait_ms(&rig, sub)), "{level:?}");
+        let wait_ms = probe_wait_ms(&rig, sub);
+        rig.wait(wait_ms + 2);
     }
+    let nack = Excuse::Outage.nack(502, String::new(), None);
+    settle_as(&mut rig, sub, PUSH_CONSUMER, nack);
+    assert!((2_000..=5_000).contains(&probe_wait_ms(&rig, sub)));
 }
 
 #[test]
 fn a_410_explains_a_pause_until_the_next_resume() {
-    let (mut rig, subscription) = pushed_at(Level::Causes);
+    let (mut rig, subscription) = pushed_at(Level::NEWEST);
     settle_as(&mut rig, subscription, PUSH_CONSUMER, Excuse::Gone.nack(0, String::new(), None));
     rig.apply(&Record::SubscriptionPause { subscription });
     rig.set_rules(subscription, SubscriptionRules::new().breaker_codes([]));
@@ -323,7 +307,7 @@ fn an_upgrade_keeps_a_secret_and_a_new_subscription_of_the_same_name_has_another
     let (mut rig, mut subscription) = pushed_at(Level::Accounting);
     let topic = rig.queue.topic_id("t").unwrap();
     rig.wait(1);
-    rig.apply(&Record::Level(Level::Causes.number()));
+    rig.apply(&Record::Level(Level::NEWEST.number()));
     let mut seen = rig.queue.push_secret_labels(subscription);
     assert_eq!(seen, [(1, "t/s/1".to_owned())]);
     for _ in 0..2 {

@@ -137,16 +137,14 @@ fn a_consumer_that_never_starts_anything_gets_nothing_while_another_keeps_up() {
 }
 
 #[test]
-fn closing_a_session_uses_up_no_delivery_from_the_third_level_on() {
-    for (level, dead) in [(Level::Accounting, 3), (Level::Causes, 0)] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let config = SubscriptionConfig { max_attempts: 1, max_deliveries: 1, ..plain() };
-        let sub = rig.sub_with(topic, "s", config);
-        rig.publish(topic, 3);
-        rig.consumer(sub, 1, 3);
-        rig.run();
-        rig.end(1);
-        assert_eq!((rig.view(sub).dead, rig.view(sub).ready), (dead, 3 - dead));
-    }
+fn closing_a_session_uses_up_no_delivery() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let config = SubscriptionConfig { max_attempts: 1, max_deliveries: 1, ..plain() };
+    let sub = rig.sub_with(topic, "s", config);
+    rig.publish(topic, 3);
+    rig.consumer(sub, 1, 3);
+    rig.run();
+    rig.end(1);
+    assert_eq!((rig.view(sub).dead, rig.view(sub).ready), (0, 3));
 }

@@ -85,22 +85,18 @@ fn a_dead_letter_costs_few_operations_from_its_death_to_its_ack() {
 }
 
 #[test]
-fn equal_nacks_are_logged_once_from_the_second_level_on() {
-    let logged = |level| {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        rig.publish(topic, 100);
-        rig.consumer(sub, 1, 100);
-        rig.run();
-        let nacks = (0..100).map(|offset| (lease(offset, 1), nack()));
-        assert_eq!(rig.settle_all(sub, 1, nacks), settled(100));
-        let logged = rig.log.last().unwrap();
-        (logged.kind, logged.bytes.len())
-    };
-    let (kind, bytes) = logged(Level::Accounting);
-    assert!(kind == crate::kind::SettleGroups && bytes < 64, "{bytes}");
-    assert_eq!(logged(Level::First).0, crate::kind::Settle);
+fn equal_nacks_are_logged_once() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish(topic, 100);
+    rig.consumer(sub, 1, 100);
+    rig.run();
+    let nacks = (0..100).map(|offset| (lease(offset, 1), nack()));
+    assert_eq!(rig.settle_all(sub, 1, nacks), settled(100));
+    let logged = rig.log.last().unwrap();
+    assert_eq!(logged.kind, crate::kind::SettleGroups);
+    assert!(logged.bytes.len() < 64, "{}", logged.bytes.len());
 }
 
 #[test]

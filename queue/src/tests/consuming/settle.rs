@@ -323,36 +323,6 @@ fn pause_stops_deliveries_and_charges_nothing() {
 }
 
 #[test]
-fn at_level_2_seek_acks_below_readies_above_and_revokes_leases() {
-    let mut rig = Rig::at(Level::Accounting);
-    let topic = rig.topic_with("t", TopicConfig { retention_ms: 1_000_000, ..Default::default() });
-    let sub = rig.sub(topic, "s");
-    rig.publish(topic, 6);
-    rig.consumer(sub, 1, 4);
-    rig.run();
-    rig.ack(sub, 1, 2, 1);
-    rig.nack(sub, 1, 3, 1);
-    rig.take_effects();
-    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::At(Offset(1)) });
-    let lost = Effect::LeasesLost {
-        session: SessionId(1),
-        leases: vec![lease(0, 1), lease(1, 1)],
-        reason: millpond_protocol::control::LostReason::Seek,
-    };
-    assert_eq!(rig.take_effects(), [lost]);
-    assert_eq!(rig.view(sub).backlog, 5);
-    rig.grant(1, 100);
-    let got = rig.run();
-    assert_eq!(got.iter().map(|got| got.offset).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
-    assert!(got.iter().all(|got| got.attempt == 1 && got.delivery == 3), "{got:?}");
-    assert_eq!(
-        rig.ack(sub, 1, 1, 1),
-        late(MessageState::Leased),
-        "a delivery number from before the seek is invalid"
-    );
-}
-
-#[test]
 fn seek_does_not_redeliver_dead_letters() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
@@ -390,21 +360,16 @@ fn an_ack_counts_although_the_lease_was_lost_in_a_crash() {
 
 #[test]
 fn a_messages_own_attempts_may_exceed_the_default_delivery_limit() {
-    for (level, failures, reason) in [
-        (crate::Level::NEWEST, 150, DeadReason::MaxAttempts),
-        (crate::Level::First, 100, DeadReason::MaxDeliveries),
-    ] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        let message = Message { max_attempts: 150, ..Message::new("x") };
-        rig.publish_messages(topic, &[message]);
-        rig.consumer(sub, 1, 1_000);
-        while let [got] = rig.run()[..] {
-            rig.nack(sub, 1, 0, got.delivery);
-            rig.wait(600_000);
-        }
-        let (_, letter) = &rig.dead_letters("t", "s")[0];
-        assert_eq!((letter.failures, letter.reason), (failures, reason));
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    let message = Message { max_attempts: 150, ..Message::new("x") };
+    rig.publish_messages(topic, &[message]);
+    rig.consumer(sub, 1, 1_000);
+    while let [got] = rig.run()[..] {
+        rig.nack(sub, 1, 0, got.delivery);
+        rig.wait(600_000);
     }
+    let (_, letter) = &rig.dead_letters("t", "s")[0];
+    assert_eq!((letter.failures, letter.reason), (150, DeadReason::MaxAttempts));
 }

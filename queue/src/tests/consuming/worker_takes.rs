@@ -99,12 +99,8 @@ fn only_a_suspect_is_charged_and_other_messages_pass_it() {
 
 #[test]
 fn a_lease_that_runs_out_names_a_lost_worker_unless_it_could_not_be_renewed() {
-    for (level, lease_ms, error) in [
-        (Level::Outages, 500, WORKER_LOST_ERROR),
-        (Level::Outages, TIMED_LEASE_MS_MAX, ""),
-        (Level::Tasks, 500, ""),
-    ] {
-        let mut rig = Rig::at(level);
+    for (lease_ms, error) in [(500, WORKER_LOST_ERROR), (TIMED_LEASE_MS_MAX, "")] {
+        let mut rig = Rig::new();
         let subs = with_backlogs(&mut rig, &[1]);
         for _ in 0..3 {
             let mut wanted = request(1, &subs, 1, rig.now);
@@ -120,12 +116,10 @@ fn a_lease_that_runs_out_names_a_lost_worker_unless_it_could_not_be_renewed() {
 }
 
 #[test]
-fn the_first_lost_lease_is_charged_only_by_the_earlier_rules() {
-    for (level, dead) in [(Level::Accounting, 1), (Level::Causes, 0)] {
-        let mut rig = Rig::at(level);
-        let wanted = request(1, &with_backlogs(&mut rig, &[1]), 1, rig.now);
-        take(&mut rig, wanted);
-        rig.run_for(1_000);
-        assert_eq!(rig.dead_letters("t0", "s").len(), dead);
-    }
+fn the_first_lost_lease_is_not_charged() {
+    let mut rig = Rig::new();
+    let wanted = request(1, &with_backlogs(&mut rig, &[1]), 1, rig.now);
+    take(&mut rig, wanted);
+    rig.run_for(1_000);
+    assert!(rig.dead_letters("t0", "s").is_empty());
 }

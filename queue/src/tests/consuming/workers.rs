@@ -6,8 +6,8 @@ use crate::{Requester, SESSION_GRACE_MS, Settlement as Action, TIMED_LEASE_MS_MA
 
 const RENEW: Action = Action::Extend { lease_ms: None };
 
-fn with_messages(level: Level, max_attempts: u32, count: usize) -> (Rig, SubscriptionId) {
-    let mut rig = Rig::at(level);
+fn with_messages(max_attempts: u32, count: usize) -> (Rig, SubscriptionId) {
+    let mut rig = Rig::new();
     let topic = rig.topic("t");
     let config = SubscriptionConfig { max_attempts, ..plain() };
     let sub = rig.sub_with(topic, "s", config);
@@ -16,8 +16,8 @@ fn with_messages(level: Level, max_attempts: u32, count: usize) -> (Rig, Subscri
 }
 
 /// Runs a worker that crashes whenever it gets offset 0. Returns the number of dead letters.
-fn deaths_beside_poison(level: Level, max_attempts: u32) -> usize {
-    let (mut rig, sub) = with_messages(level, max_attempts, 10);
+fn deaths_beside_poison(max_attempts: u32) -> usize {
+    let (mut rig, sub) = with_messages(max_attempts, 10);
     for _ in 0..40 {
         let leases = rig.take_leases(sub, Native, 500);
         if leases.iter().all(|lease| lease.offset.0 > 0) {
@@ -34,14 +34,13 @@ fn deaths_beside_poison(level: Level, max_attempts: u32) -> usize {
 #[test]
 fn a_message_that_crashes_its_worker_dies_alone() {
     for max_attempts in 1..=3 {
-        assert_eq!(deaths_beside_poison(Level::Accounting, max_attempts), 1);
-        assert_eq!(deaths_beside_poison(Level::First, max_attempts), 10);
+        assert_eq!(deaths_beside_poison(max_attempts), 1);
     }
 }
 
 #[test]
 fn a_message_is_a_suspect_until_a_handler_has_survived_it() {
-    let (mut rig, sub) = with_messages(Level::NEWEST, 2, 1);
+    let (mut rig, sub) = with_messages(2, 1);
     let next = |rig: &mut Rig| {
         let lease = rig.take_leases(sub, Native, 500)[0];
         let flags = rig.queue.attempt_flags(sub, lease.offset);
@@ -59,25 +58,23 @@ fn a_message_is_a_suspect_until_a_handler_has_survived_it() {
 
 #[test]
 fn a_renewal_has_the_length_of_its_take_also_after_a_restart() {
-    for (level, lease_ms) in [(Level::Accounting, 3_600_000), (Level::First, 30_000)] {
-        let (mut rig, sub) = with_messages(level, 5, 1);
-        let lease = rig.take_leases(sub, Native, 3_600_000)[0];
-        rig.wait(1_200_000);
-        rig.restart_from_snapshot();
-        assert_eq!(rig.act(sub, lease, RENEW), Ok(()));
-        rig.wait(lease_ms - 1);
-        rig.run();
-        assert_eq!(rig.view(sub).in_flight, 1);
-        assert!(rig.queue.activity(sub, rig.now).unwrap().is_consumed);
-        rig.run_for(2);
-        assert_eq!(rig.view(sub).in_flight, 0);
-        assert!(!rig.queue.activity(sub, rig.now).unwrap().is_consumed);
-    }
+    let (mut rig, sub) = with_messages(5, 1);
+    let lease = rig.take_leases(sub, Native, 3_600_000)[0];
+    rig.wait(1_200_000);
+    rig.restart_from_snapshot();
+    assert_eq!(rig.act(sub, lease, RENEW), Ok(()));
+    rig.wait(3_600_000 - 1);
+    rig.run();
+    assert_eq!(rig.view(sub).in_flight, 1);
+    assert!(rig.queue.activity(sub, rig.now).unwrap().is_consumed);
+    rig.run_for(2);
+    assert_eq!(rig.view(sub).in_flight, 0);
+    assert!(!rig.queue.activity(sub, rig.now).unwrap().is_consumed);
 }
 
 #[test]
 fn the_last_renewal_gets_the_rest_of_twelve_hours() {
-    let (mut rig, sub) = with_messages(Level::NEWEST, 5, 1);
+    let (mut rig, sub) = with_messages(5, 1);
     let lease = rig.take_leases(sub, Native, TIMED_LEASE_MS_MAX / 4 * 3)[0];
     rig.wait(TIMED_LEASE_MS_MAX / 2);
     assert_eq!(rig.act(sub, lease, RENEW), Ok(()));
@@ -94,7 +91,7 @@ fn a_timed_lease_can_be_extended_after_an_outage_and_later_leases_end_on_time() 
     }];
     for outage in outages {
         for (kind, extension) in [(Native, RENEW), (Visibility, Action::Hide { ms: 500 })] {
-            let (mut rig, sub) = with_messages(Level::NEWEST, 5, 11);
+            let (mut rig, sub) = with_messages(5, 11);
             let kept = rig.take_leases(sub, kind, 500)[0];
             rig.wait(60_000);
             outage(&mut rig);
@@ -132,39 +129,34 @@ fn nack(reason: &str) -> Action {
 
 #[test]
 fn a_failure_names_the_settler_or_else_the_taker_or_else_the_token() {
-    let expected = [(Level::Accounting, ["b", "a", "token", "c"]), (Level::First, ["take"; 4])];
-    for (level, expected) in expected {
-        let (mut rig, sub) = with_messages(level, 5, 1);
-        for (taker, settler) in [(Some("a"), Some("b")), (Some("a"), None), (None, None)] {
-            let items = vec![(take_as(&mut rig, sub, taker), nack(""))];
-            let by = requester(settler);
-            let record = rig.queue.named_settlements(sub, by, items, rig.now);
-            rig.apply(&record);
-            rig.run_for(1);
-        }
-        take_as(&mut rig, sub, Some("c"));
-        assert_eq!(rig.view(sub).consumers, 3);
-        rig.restart_from_snapshot();
-        rig.wait(1_000);
-        let takers = rig.queue.takers(sub, 10, rig.now);
-        assert_eq!((&*takers[0].name, takers[0].leases), (expected[3], 1));
-        let lease_ms = Some(2 * SESSION_GRACE_MS);
-        assert_eq!(rig.act(sub, lease(0, 4), Action::Extend { lease_ms }), Ok(()));
-        rig.run_for(2 * SESSION_GRACE_MS + 1);
-        let history = rig.queue.explain(sub, Offset(0), rig.now).unwrap().history;
-        assert_eq!(Vec::from_iter(history.iter().map(|it| &*it.consumer)), expected);
+    let (mut rig, sub) = with_messages(5, 1);
+    for (taker, settler) in [(Some("a"), Some("b")), (Some("a"), None), (None, None)] {
+        let items = vec![(take_as(&mut rig, sub, taker), nack(""))];
+        let by = requester(settler);
+        let record = rig.queue.named_settlements(sub, by, items, rig.now);
+        rig.apply(&record);
+        rig.run_for(1);
     }
+    take_as(&mut rig, sub, Some("c"));
+    assert_eq!(rig.view(sub).consumers, 3);
+    rig.restart_from_snapshot();
+    rig.wait(1_000);
+    let takers = rig.queue.takers(sub, 10, rig.now);
+    assert_eq!((&*takers[0].name, takers[0].leases), ("c", 1));
+    let lease_ms = Some(2 * SESSION_GRACE_MS);
+    assert_eq!(rig.act(sub, lease(0, 4), Action::Extend { lease_ms }), Ok(()));
+    rig.run_for(2 * SESSION_GRACE_MS + 1);
+    let history = rig.queue.explain(sub, Offset(0), rig.now).unwrap().history;
+    assert_eq!(Vec::from_iter(history.iter().map(|it| &*it.consumer)), ["b", "a", "token", "c"]);
 }
 
 #[test]
 fn a_retry_keeps_the_exception_of_a_long_traceback() {
     let frames = "  File \"a.py\", line 1, in f\n    f()\n".repeat(10);
     let text = format!("Traceback (most recent call last):\n{frames}KeyError: 7\n");
-    for (level, kept) in [(Level::Accounting, "KeyError: 7"), (Level::First, &text[..256])] {
-        let (mut rig, sub) = with_messages(level, 5, 1);
-        let lease = rig.take_leases(sub, Native, 500)[0];
-        assert_eq!(rig.act(sub, lease, nack(&text)), Ok(()));
-        let history = rig.queue.explain(sub, Offset(0), rig.now).unwrap().history;
-        assert_eq!(history[0].error, kept);
-    }
+    let (mut rig, sub) = with_messages(5, 1);
+    let lease = rig.take_leases(sub, Native, 500)[0];
+    assert_eq!(rig.act(sub, lease, nack(&text)), Ok(()));
+    let history = rig.queue.explain(sub, Offset(0), rig.now).unwrap().history;
+    assert_eq!(history[0].error, "KeyError: 7");
 }

@@ -47,16 +47,14 @@ fn a_hook_that_works_keeps_the_dead_letters_and_counts_no_failure() {
 
 #[test]
 fn the_code_keeps_a_dead_letter_whatever_the_reason() {
-    for (level, kept) in [(Level::Outages, 0), (Level::Failures, 1)] {
-        let mut rig = Rig::at(level);
-        let (_, hook) = running_hook(&mut rig);
-        for (offset, code) in [(0, KEEP_CODE), (1, 7)] {
-            let kind = RejectKind::Rejected;
-            let reason = "done".to_owned();
-            rig.settle(hook, 2, offset, 1, Settlement::Reject { kind, code, reason });
-        }
-        assert_eq!(counted(&rig, hook), (kept, 2 - kept, 2 - kept));
+    let mut rig = Rig::new();
+    let (_, hook) = running_hook(&mut rig);
+    for (offset, code) in [(0, KEEP_CODE), (1, 7)] {
+        let kind = RejectKind::Rejected;
+        let reason = "done".to_owned();
+        rig.settle(hook, 2, offset, 1, Settlement::Reject { kind, code, reason });
     }
+    assert_eq!(counted(&rig, hook), (1, 1, 1));
 }
 
 #[test]
@@ -74,12 +72,4 @@ fn a_hook_that_fails_has_dead_letters_of_its_own() {
     rig.apply(&Record::SubscriptionSeek { subscription, to });
     let view = rig.view(subscription);
     assert_eq!((view.dead, view.backlog), (0, 2));
-}
-
-#[test]
-fn below_its_feature_level_a_kept_dead_letter_counts_as_dead() {
-    let mut rig = Rig::at(Level::Tasks);
-    let (_, hook) = running_hook(&mut rig);
-    rig.settle(hook, 2, 0, 1, hook_has_run("on_dead"));
-    assert_eq!(rig.view(hook).dead, 1);
 }

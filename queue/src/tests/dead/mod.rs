@@ -115,47 +115,6 @@ fn a_message_dead_lettered_again_after_a_trim_keeps_its_size() {
 }
 
 #[test]
-fn at_level_2_a_seek_that_would_drop_redriven_messages_is_detected() {
-    let mut rig = Rig::at(Level::Accounting);
-    let (topic, sub) = two_dead(&mut rig);
-    assert_eq!(rig.queue.first_kept(topic), Offset(3));
-    let forgets = |rig: &Rig, start| rig.queue.seek_would_drop_redriven(sub, start);
-    assert_eq!(forgets(&rig, StartPosition::Earliest), None);
-    redrive_all(&mut rig);
-    rig.run();
-    assert_eq!(forgets(&rig, StartPosition::Earliest), Some(Offset(3)));
-    assert_eq!(forgets(&rig, StartPosition::At(Offset(1))), Some(Offset(3)));
-    assert_eq!(forgets(&rig, StartPosition::At(Offset(3))), None);
-    assert_eq!(forgets(&rig, StartPosition::Latest), None);
-}
-
-#[test]
-fn at_level_2_a_seek_that_would_expire_redriven_messages_is_detected() {
-    for (waited_ms, expected) in [(1_000, None), (60_000, Some(Offset(3)))] {
-        let mut rig = Rig::at(Level::Accounting);
-        let topic = rig.topic("t");
-        let config = SubscriptionConfig { max_age_ms: Some(20_000), ..plain() };
-        let sub = rig.sub_with(topic, "s", config);
-        rig.sub(topic, "keeps");
-        rig.publish(topic, 3);
-        rig.consumer(sub, 1, 3);
-        rig.run();
-        (0..3).for_each(|offset| drop(rig.settle(sub, 1, offset, 1, reject())));
-        rig.end(1);
-        rig.wait(waited_ms);
-        let expires = |rig: &Rig, start| rig.queue.seek_would_expire_redriven(sub, start, rig.now);
-        assert_eq!(expires(&rig, StartPosition::Earliest), None);
-        redrive_all(&mut rig);
-        rig.run();
-        assert_eq!(rig.view(sub).backlog, 3);
-        assert_eq!(expires(&rig, StartPosition::Earliest), expected);
-        assert_eq!(expires(&rig, StartPosition::At(Offset(2))), expected);
-        assert_eq!(expires(&rig, StartPosition::At(Offset(3))), None);
-        assert_eq!(expires(&rig, StartPosition::Latest), None);
-    }
-}
-
-#[test]
 fn a_queue_subscription_is_created_with_a_dead_letter_topic() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");

@@ -1,7 +1,7 @@
 //! Bulk actions: the steps that dispatch proposes, those that need the log, and actions that run while the level is raised.
 
 use super::*;
-use crate::{MoveState, SqsQueueRecord};
+use crate::MoveState;
 
 const REDRIVE: Change = Change::Redrive(RedriveTarget::Subscription);
 
@@ -97,47 +97,21 @@ fn a_redrive_by_failure_is_counted_before_its_record_is_applied() {
 
 #[test]
 fn bulk_actions_of_every_kind_finish_after_the_level_is_raised() {
-    for (has_steps_under_way, restarts) in [(false, false), (true, false), (false, true)] {
-        let mut rig = Rig::at(Level::Accounting);
-        let (topic, sub, _) = rig.with_dead_letters(20);
-        let [(from, moved), (other, cancelled)] = ["from", "other"].map(|name| {
-            let topic = rig.topic(name);
-            (topic, rig.sub(topic, "q"))
+    for restarts in [false, true] {
+        // A redrive of 15 of 20 dead letters, a move of 20 messages to their topic and a cancel of 20 others are running.
+        let name = "edits::engine::bulk_actions_of_every_kind_finish_after_the_level_is_raised";
+        let mut rig = Rig::before_raise(Level::Accounting, name);
+        let [sub, moved] = [("t", "s"), ("from", "q")].map(|(topic, name)| {
+            rig.queue.subscription_id(rig.queue.topic_id(topic).unwrap(), name).unwrap()
         });
-        rig.publish(from, 20);
-        rig.publish(other, 20);
-        let rate_per_s = Some(10);
-        rig.apply(&Record::Redrive {
-            topic: rig.queue.dead_topic("t", "s").unwrap(),
-            source_topic: "t",
-            subscription: "s",
-            filter: DeadFilter { limit: Some(15), ..DeadFilter::default() },
-            rate_per_s,
-            target: RedriveTarget::Subscription,
-        });
-        let start =
-            SqsQueueRecord::StartMove { subscription: moved, destination: Some(topic), rate_per_s };
-        rig.apply(&Record::SqsQueue(Box::new(start)));
-        let cancel = plan(&Collection::Subscription(cancelled), Change::Cancel, Selection::all());
-        rig.bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
-            rate: BulkActionRate::PerSecond(10),
-            ..cancel
-        }));
-        rig.run_for(450);
-        rig.wait(100);
-        let under_way = has_steps_under_way.then(|| rig.dispatch());
-
         let views = |queue: &Queue| (queue.redrive_view(1), queue.moves(moved));
         let before = views(&rig.queue);
         assert_eq!(before.1[0].moved, 5);
-        rig.apply(&Record::Level(Level::Causes.number()));
+        rig.apply(&Record::Level(Level::NEWEST.number()));
         if restarts {
             rig.reload();
         }
         assert_eq!((views(&rig.queue), rig.queue.running_bulk_actions().count()), (before, 3));
-        for proposal in under_way.iter().flatten() {
-            rig.enact(proposal, &mut Vec::new());
-        }
         rig.run_for(3_000);
         let bulk_actions = rig.queue.list_bulk_actions(&Default::default());
         let results = Vec::from_iter(

@@ -16,29 +16,21 @@ use EditResult::{Changed, Finished, Leased, NotDelayed, NotFound};
 const HOUR_MS: u64 = 3_600_000;
 
 #[test]
-fn a_due_time_beyond_30_days_needs_level_3_and_is_at_most_366_days_ahead() {
+fn a_due_time_is_at_most_366_days_ahead() {
     const DAY_MS: u64 = 24 * HOUR_MS;
-    for (level, delay_ms, is_allowed) in [
-        (Level::Accounting, 30 * DAY_MS, true),
-        (Level::Accounting, 30 * DAY_MS + 1, false),
-        (Level::Accounting, 1 << 32, false),
-        (Level::Causes, 366 * DAY_MS, true),
-    ] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let message = Message { delay_ms, ..Message::new("x") };
-        let outcome = rig.try_publish(topic, &[message]);
-        let is_published = matches!(outcome, Applied::Published { .. });
-        assert_eq!(is_published, is_allowed, "{outcome:?}");
-        let may_reschedule = |ms| {
-            let edit = Edit::reschedule_at(rig.now.plus_ms(ms));
-            let delayed = Collection::Delayed(topic);
-            let change = rig.queue.resolve_change(&delayed, &edit, "", rig.now);
-            change.is_ok()
-        };
-        assert_eq!(may_reschedule(delay_ms), is_allowed);
-        assert!(!may_reschedule(366 * DAY_MS + 1));
-    }
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let message = Message { delay_ms: 366 * DAY_MS, ..Message::new("x") };
+    let outcome = rig.try_publish(topic, &[message]);
+    assert!(matches!(outcome, Applied::Published { .. }), "{outcome:?}");
+    let may_reschedule = |ms| {
+        let edit = Edit::reschedule_at(rig.now.plus_ms(ms));
+        let delayed = Collection::Delayed(topic);
+        let change = rig.queue.resolve_change(&delayed, &edit, "", rig.now);
+        change.is_ok()
+    };
+    assert!(may_reschedule(366 * DAY_MS));
+    assert!(!may_reschedule(366 * DAY_MS + 1));
 }
 
 impl Rig {
@@ -204,21 +196,6 @@ fn a_rescheduled_message_is_not_delivered_before_its_new_time() {
 }
 
 #[test]
-fn at_level_2_a_seek_undoes_a_subscriptions_edits_except_dead_letters() {
-    let mut rig = Rig::at(Level::Accounting);
-    let topic = rig.topic("t");
-    let sub = rig.sub(topic, "s");
-    rig.publish(topic, 4);
-    let all = Collection::Subscription(sub);
-    rig.edit(&all, Change::Cancel, &[1]);
-    rig.edit(&all, Change::Reschedule(rig.now.plus_ms(HOUR_MS)), &[2]);
-    rig.edit(&all, by_operator(), &[3]);
-    rig.apply(&Record::SubscriptionSeek { subscription: sub, to: StartPosition::Earliest });
-    rig.consumer(sub, 1, 10);
-    assert_eq!(rig.offsets(), [0, 1, 2]);
-}
-
-#[test]
 fn a_topics_cancel_holds_for_later_subscriptions_and_seeks_but_not_for_streams() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
@@ -313,25 +290,23 @@ fn a_bulk_action_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
 }
 
 #[test]
-fn a_bulk_action_keeps_to_its_count_after_a_snapshot_and_below_level_7_to_its_number() {
-    for (level, left) in [(Level::Holds, [0, 2]), (Level::Failures, [2, 3])] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let all = Collection::Subscription(rig.sub(topic, "s"));
-        rig.publish(topic, 4);
-        let mut counted = Counted::new(all.count_owner());
-        counted.push(Offset(1));
-        counted.push(Offset(3));
-        let mut selection = Selection::all();
-        selection.counted = Some(counted);
-        let elsewhere = plan(&Collection::Delayed(topic), Change::Cancel, selection.clone());
-        assert!(rig.queue.bound_by_count(elsewhere).is_err());
-        let cancel = rig.queue.bound_by_count(plan(&all, Change::Cancel, selection)).unwrap();
-        let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(cancel)).job;
-        rig.queue = Queue::restore(Options::default(), rig.queue.chunks().into_iter()).unwrap();
-        assert_eq!(rig.finish_bulk_action(bulk_action).changed, 2);
-        assert_eq!(rig.listed(&all, Selection::all()), left.map(|at| (at, PendingState::Ready)));
-    }
+fn a_bulk_action_keeps_to_its_count_after_a_snapshot() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let all = Collection::Subscription(rig.sub(topic, "s"));
+    rig.publish(topic, 4);
+    let mut counted = Counted::new(all.count_owner());
+    counted.push(Offset(1));
+    counted.push(Offset(3));
+    let mut selection = Selection::all();
+    selection.counted = Some(counted);
+    let elsewhere = plan(&Collection::Delayed(topic), Change::Cancel, selection.clone());
+    assert!(rig.queue.bound_by_count(elsewhere).is_err());
+    let cancel = rig.queue.bound_by_count(plan(&all, Change::Cancel, selection)).unwrap();
+    let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(cancel)).job;
+    rig.queue = Queue::restore(Options::default(), rig.queue.chunks().into_iter()).unwrap();
+    assert_eq!(rig.finish_bulk_action(bulk_action).changed, 2);
+    assert_eq!(rig.listed(&all, Selection::all()), [0, 2].map(|at| (at, PendingState::Ready)));
 }
 
 #[test]
@@ -425,48 +400,43 @@ fn an_edited_copy_reaches_only_the_failed_subscription_and_only_once() {
 
 #[test]
 fn a_bulk_action_leaves_the_messages_that_would_expire_before_their_new_time() {
-    // The first level has no record that could count them.
-    for (level, skipped) in [(Level::First, 0), (Level::Accounting, 1)] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        let short_lived = Message { ttl_ms: 60_000, ..Message::new("x") };
-        rig.publish_messages(topic, &[Message::new("x"), short_lived]);
-        let later = Change::Reschedule(rig.now.plus_ms(HOUR_MS));
-        let plan = plan(&Collection::Subscription(sub), later, Selection::all());
-        let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(plan)).job;
-        let step = rig.next_step_record(bulk_action).unwrap();
-        rig.bulk_action_record(step.clone());
-        let status = rig.bulk_action_record(step);
-        assert_eq!((status.changed, status.skipped), (1, skipped));
-        rig.consumer(sub, 1, 10);
-        assert_eq!(rig.offsets(), [1]);
-    }
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    let short_lived = Message { ttl_ms: 60_000, ..Message::new("x") };
+    rig.publish_messages(topic, &[Message::new("x"), short_lived]);
+    let later = Change::Reschedule(rig.now.plus_ms(HOUR_MS));
+    let plan = plan(&Collection::Subscription(sub), later, Selection::all());
+    let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(plan)).job;
+    let step = rig.next_step_record(bulk_action).unwrap();
+    rig.bulk_action_record(step.clone());
+    let status = rig.bulk_action_record(step);
+    assert_eq!((status.changed, status.skipped), (1, 1));
+    rig.consumer(sub, 1, 10);
+    assert_eq!(rig.offsets(), [1]);
 }
 
 #[test]
-fn handled_dead_letters_count_as_skipped_from_the_second_level_on() {
-    for (level, skipped) in [(Level::First, 0), (Level::Accounting, 1)] {
-        let mut rig = Rig::at(level);
-        let (_, _, letters) = rig.with_dead_letters(2);
-        let dead = rig.queue.dead_topic("t", "s").unwrap();
-        let reader = Collection::Subscription(rig.sub(dead, "reader"));
-        rig.edit(&reader, Change::Cancel, &[1]);
-        let target = RedriveTarget::Subscription;
-        let plain = rig.apply(&Record::Redrive {
-            topic: dead,
-            source_topic: "t",
-            subscription: "s",
-            filter: DeadFilter::default(),
-            rate_per_s: None,
-            target,
-        });
-        assert!(matches!(plain, Applied::Redrive(view) if view.total == 1 + skipped));
-        let plan = plan(&letters, Change::Redrive(target), Selection::all());
-        let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(plan)).job;
-        let status = rig.finish_bulk_action(bulk_action);
-        assert_eq!((status.changed, status.skipped), (1, skipped));
-    }
+fn handled_dead_letters_count_as_skipped() {
+    let mut rig = Rig::new();
+    let (_, _, letters) = rig.with_dead_letters(2);
+    let dead = rig.queue.dead_topic("t", "s").unwrap();
+    let reader = Collection::Subscription(rig.sub(dead, "reader"));
+    rig.edit(&reader, Change::Cancel, &[1]);
+    let target = RedriveTarget::Subscription;
+    let plain = rig.apply(&Record::Redrive {
+        topic: dead,
+        source_topic: "t",
+        subscription: "s",
+        filter: DeadFilter::default(),
+        rate_per_s: None,
+        target,
+    });
+    assert!(matches!(plain, Applied::Redrive(view) if view.total == 2));
+    let plan = plan(&letters, Change::Redrive(target), Selection::all());
+    let bulk_action = rig.bulk_action_record(EditRecord::StartBulkAction(plan)).job;
+    let status = rig.finish_bulk_action(bulk_action);
+    assert_eq!((status.changed, status.skipped), (1, 1));
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! The circuit breaker of subscriptions that deliver out of offset order, and its outages of single keys.
 
 use super::*;
-use crate::Level;
 use crate::state::subscription::flow::KEY_OUTAGES_MAX;
 
 /// A subscription whose messages die at their first charged failure, and the key of each message.
@@ -13,8 +12,8 @@ struct Tenants {
 }
 
 impl Tenants {
-    fn new(level: Level, max_in_flight: u32, rules: SubscriptionRules) -> Self {
-        let mut rig = Rig::at(level);
+    fn new(max_in_flight: u32, rules: SubscriptionRules) -> Self {
+        let mut rig = Rig::new();
         let topic = rig.topic("t");
         let config = SubscriptionConfig { max_attempts: 1, max_in_flight, ..plain() };
         let sub = rig.sub_with(topic, "s", config);
@@ -25,7 +24,7 @@ impl Tenants {
     }
 
     fn fair(rules: SubscriptionRules) -> Self {
-        Self::new(Level::NEWEST, 1, rules.fair(true))
+        Self::new(1, rules.fair(true))
     }
 
     fn send(&mut self, key: &str, count: usize) {
@@ -74,8 +73,8 @@ fn urgent() -> Message {
 }
 
 /// Returns the number of dead letters after the last of 101 messages has succeeded first, and the others have failed.
-fn deaths_after_an_urgent_ack(level: Level, max_in_flight: u32) -> u64 {
-    let mut tenants = Tenants::new(level, max_in_flight, after(5).priorities(true));
+fn deaths_after_an_urgent_ack(max_in_flight: u32) -> u64 {
+    let mut tenants = Tenants::new(max_in_flight, after(5).priorities(true));
     tenants.send("down", 100);
     tenants.send_like("up", 1, urgent());
     assert_eq!(tenants.work(0)[0].1, "up");
@@ -85,18 +84,13 @@ fn deaths_after_an_urgent_ack(level: Level, max_in_flight: u32) -> u64 {
 #[test]
 fn the_breaker_opens_after_the_ack_of_an_urgent_message() {
     for max_in_flight in [1, 1_000] {
-        assert_eq!(deaths_after_an_urgent_ack(Level::NEWEST, max_in_flight), 5);
+        assert_eq!(deaths_after_an_urgent_ack(max_in_flight), 5);
     }
 }
 
 #[test]
-fn at_the_first_level_an_ack_hides_the_failures_of_lower_offsets() {
-    assert_eq!(deaths_after_an_urgent_ack(Level::First, 1), 100);
-}
-
-#[test]
 fn the_breaker_opens_for_delayed_messages_that_a_later_one_has_passed() {
-    let mut tenants = Tenants::new(Level::NEWEST, 1_000, after(5));
+    let mut tenants = Tenants::new(1_000, after(5));
     let delayed = Message { delay_ms: 1_000, ..Message::new("x") };
     tenants.send_like("down", 100, delayed);
     tenants.send("up", 1);
@@ -106,7 +100,7 @@ fn the_breaker_opens_for_delayed_messages_that_a_later_one_has_passed() {
 
 #[test]
 fn nacks_that_follow_the_acks_of_a_fair_batch_do_not_open_the_breaker() {
-    let mut tenants = Tenants::new(Level::NEWEST, 1_000, after(3).fair(true));
+    let mut tenants = Tenants::new(1_000, after(3).fair(true));
     tenants.send("up", 5);
     tenants.send("down", 5);
     let Tenants { rig, sub, .. } = &mut tenants;
@@ -140,16 +134,6 @@ fn a_failing_key_gets_only_probes_while_the_others_go_on() {
         assert_eq!(tenants.backlog_and_dead(), (0, dead));
         assert_eq!(tenants.status(), ("closed".into(), None));
     }
-}
-
-#[test]
-fn at_the_first_level_a_failing_key_stops_the_others() {
-    let mut tenants = Tenants::new(Level::First, 1, at_code().fair(true));
-    tenants.send("down", 10);
-    tenants.work(0);
-    tenants.send("up", 10);
-    assert_eq!(tenants.work(1_000), []);
-    assert_eq!(tenants.status(), ("open".into(), None));
 }
 
 #[test]

@@ -80,13 +80,6 @@ fn a_member_needs_a_queue_that_will_run_it() {
 }
 
 #[test]
-fn a_cluster_below_level_5_refuses_a_group() {
-    let mut flows = Flows::on(Rig::at(Level::Tasks));
-    let error = flows.refusal(after(flows.home, vec![]));
-    assert!(error.message.contains("feature level 5"), "{error}");
-}
-
-#[test]
 fn one_full_topic_refuses_the_whole_group() {
     let mut flows = Flows::new();
     let small = flows.line("small", holding(3), SubscriptionRules::new());

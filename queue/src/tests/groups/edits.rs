@@ -7,8 +7,6 @@ use super::*;
 use crate::{BulkActionPlan, BulkActionRate};
 use EditResult::{Changed, NotDelayed, PartsForbidden, WaitsForParts};
 
-const TO_TOPIC: Change = Change::Redrive(RedriveTarget::Topic);
-
 impl Flows {
     /// Runs a bulk action over all jobs of a queue, with a restart before its first step.
     fn edit_all(&mut self, line: Line, change: Change, limits: &TokenLimits) -> BulkActionStatus {
@@ -62,25 +60,6 @@ fn no_new_due_time_starts_a_waiting_follow_up() {
 }
 
 #[test]
-fn at_level_5_no_seek_returns_a_follow_up_that_has_been_skipped() {
-    let mut flows = Flows::on(Rig::at(Level::Outages));
-    let home = flows.line("kept", retaining(), SubscriptionRules::new());
-    let work = flows.work;
-    flows.start(after(home, vec![]));
-    flows.start(after(home, vec![job(work)]));
-    assert_eq!(flows.work_off(home, &[]), [0]);
-    flows.seek(home, StartPosition::Earliest);
-    assert_eq!(flows.work_off(home, &[]), [0], "one that has run is replayed");
-    flows.seek(home, StartPosition::Latest);
-    flows.seek(home, StartPosition::Earliest);
-    assert_eq!(flows.work_off(home, &[]), [0]);
-    assert_eq!(flows.edit(home, Change::RunAgain, 1), Changed);
-    assert!(flows.is_waiting(home, 1));
-    flows.work_off(work, &[]);
-    assert_eq!(flows.work_off(home, &[]), [1]);
-}
-
-#[test]
 fn no_other_subscription_gets_a_waiting_follow_up() {
     let mut flows = Flows::new();
     let home = flows.line("kept", retaining(), SubscriptionRules::new());
@@ -106,19 +85,6 @@ fn no_other_subscription_gets_a_waiting_follow_up() {
 }
 
 #[test]
-fn at_level_5_deleting_the_queue_of_a_redriven_follow_up_leaves_no_copy_to_run() {
-    let mut flows = Flows::on(Rig::at(Level::Outages));
-    let home = flows.home;
-    flows.start(within(1, after(home, vec![job(flows.work)])));
-    flows.pass(1);
-    flows.redrive(home, 0);
-    let subscription = home.sub;
-    flows.rig.apply(&Record::SubscriptionDelete { subscription });
-    let sub = flows.rig.sub(home.topic, "run");
-    assert_eq!(flows.work_off(Line { sub, ..home }, &[]), NONE);
-}
-
-#[test]
 fn a_replayed_part_is_unfinished_again_before_its_follow_up_is_judged() {
     let mut flows = Flows::new();
     let home = flows.home;
@@ -138,26 +104,7 @@ fn a_replayed_part_is_unfinished_again_before_its_follow_up_is_judged() {
 }
 
 #[test]
-fn at_level_5_the_dead_letters_of_an_open_group_are_not_copied() {
-    let mut flows = Flows::on(Rig::at(Level::Outages));
-    let home = flows.home;
-    let work = flows.work;
-    flows.start_with(1);
-    flows.work_off(work, &[0]);
-    assert!(flows.rig.queue.is_unreleased((home.topic, Offset(0))));
-    for line in [home, work] {
-        assert_eq!(flows.edit_dead(line, TO_TOPIC, 0), WaitsForParts);
-        let queue = &flows.rig.queue;
-        let dead = queue.dead_topic(line.name, "run").unwrap();
-        let resend = queue.resend_destination(dead, Offset(0), RedriveTarget::Subscription);
-        assert_eq!(resend.unwrap_err().code, ErrorCode::WrongMode);
-    }
-    assert_eq!(flows.edit_dead(home, Change::Purge, 0), Changed);
-    assert_eq!(flows.edit_dead(work, TO_TOPIC, 0), Changed);
-}
-
-#[test]
-fn redriving_a_follow_up_repeats_only_what_failed_at_every_level() {
+fn redriving_a_follow_up_repeats_only_what_failed() {
     let mut flows = Flows::new();
     let home = flows.home;
     let work = flows.work;
@@ -179,18 +126,6 @@ fn redriving_a_follow_up_repeats_only_what_failed_at_every_level() {
 }
 
 #[test]
-fn at_level_5_a_redriven_follow_up_dies_again_if_a_part_cannot_return() {
-    let mut flows = Flows::on(Rig::at(Level::Outages));
-    let home = flows.home;
-    let work = flows.work;
-    flows.start_with(1);
-    flows.work_off(work, &[0]);
-    flows.edit_dead(work, Change::Purge, 0);
-    flows.redrive(home, 0);
-    assert_eq!(flows.error(home, 0), "1 of 1 part died");
-}
-
-#[test]
 fn the_redrive_of_parts_waits_for_room_in_their_topic() {
     let mut flows = Flows::new();
     let home = flows.home;
@@ -208,7 +143,7 @@ fn the_redrive_of_parts_waits_for_room_in_their_topic() {
 }
 
 #[test]
-fn cancelling_a_follow_up_cancels_its_unfinished_parts_at_every_level() {
+fn cancelling_a_follow_up_cancels_its_unfinished_parts() {
     let mut flows = Flows::new();
     let home = flows.home;
     let work = flows.work;

@@ -30,28 +30,26 @@ fn a_follow_up_runs_once_after_its_last_part() {
 
 #[test]
 fn a_waiting_worker_gets_follow_ups_two_commits_after_their_last_parts() {
-    for (level, expected) in [(Level::Failures, 3), (Level::NEWEST, 2)] {
-        let mut flows = Flows::on(Rig::at(level));
-        let home = flows.home;
-        let work = flows.work;
-        flows.register(home);
-        flows.start_with(1);
-        flows.start_with(1);
-        let parts = flows.take(work);
-        flows.rig.wait_for(home.sub, 0, LeaseKind::Native, HOUR_MS, HOUR_MS);
-        flows.settle();
-        for lease in parts {
-            flows.ack(work, lease);
-        }
-
-        // The broker commits the proposals of one round together.
-        let mut commits = 0;
-        while flows.rig.taken.is_empty() {
-            assert!(flows.round(), "the take waits in vain");
-            commits += 1;
-        }
-        assert_eq!((commits, flows.rig.taken[0].1.len()), (expected, 2), "{level:?}");
+    let mut flows = Flows::on(Rig::new());
+    let home = flows.home;
+    let work = flows.work;
+    flows.register(home);
+    flows.start_with(1);
+    flows.start_with(1);
+    let parts = flows.take(work);
+    flows.rig.wait_for(home.sub, 0, LeaseKind::Native, HOUR_MS, HOUR_MS);
+    flows.settle();
+    for lease in parts {
+        flows.ack(work, lease);
     }
+
+    // The broker commits the proposals of one round together.
+    let mut commits = 0;
+    while flows.rig.taken.is_empty() {
+        assert!(flows.round(), "the take waits in vain");
+        commits += 1;
+    }
+    assert_eq!((commits, flows.rig.taken[0].1.len()), (2, 2));
 }
 
 #[test]

@@ -252,7 +252,7 @@ fn a_removed_part_cannot_be_read_in_a_topic_without_a_history() {
 
 #[test]
 fn a_removed_part_cannot_be_read_after_its_subscription_was_created_again() {
-    for level in [Level::Failures, Level::Holds, Level::Successors] {
+    for level in [Level::Holds, Level::Successors] {
         let mut flows = Flows::on(Rig::at(level));
         let work = flows.work;
         flows.start_with(3);
@@ -272,6 +272,6 @@ fn a_removed_part_cannot_be_read_after_its_subscription_was_created_again() {
         let remembers = |at| flows.rig.queue.remembers(work.topic, Offset(at));
         // From level 8 on, the deletion itself frees every finished part.
         assert_eq!(remembers(1), level < Level::Successors);
-        assert_eq!([0, 2, 3].map(remembers), [level < Level::Holds; 3]);
+        assert_eq!([0, 2, 3].map(remembers), [false; 3]);
     }
 }

@@ -117,22 +117,20 @@ fn no_other_subscription_gets_the_copy_of_a_follow_up_that_died_in_its_own_run()
         |flows| assert_eq!(flows.edit_dead(flows.home, TO_TOPIC, 0), Changed),
     ];
     for copy in ways {
-        for (level, in_other) in [(Level::Failures, &[1][..]), (Level::NEWEST, &[])] {
-            let mut flows = Flows::on(Rig::at(level));
-            let home = flows.home;
-            let work = flows.work;
-            let other = Line { sub: flows.rig.sub(home.topic, "other"), ..home };
-            flows.start_with(1);
-            flows.work_off(work, &[]);
-            assert_eq!(flows.work_off(home, &[0]), [0]);
-            flows.edit(work, Change::RunAgain, 0);
-            copy(&mut flows);
-            assert!(flows.is_waiting(home, 1));
-            assert_eq!(flows.work_off(other, &[]), in_other);
-            flows.work_off(work, &[]);
-            assert_eq!(flows.work_off(home, &[]), [1]);
-            assert_eq!(flows.work_off(other, &[]), NONE);
-        }
+        let mut flows = Flows::on(Rig::new());
+        let home = flows.home;
+        let work = flows.work;
+        let other = Line { sub: flows.rig.sub(home.topic, "other"), ..home };
+        flows.start_with(1);
+        flows.work_off(work, &[]);
+        assert_eq!(flows.work_off(home, &[0]), [0]);
+        flows.edit(work, Change::RunAgain, 0);
+        copy(&mut flows);
+        assert!(flows.is_waiting(home, 1));
+        assert_eq!(flows.work_off(other, &[]), NONE);
+        flows.work_off(work, &[]);
+        assert_eq!(flows.work_off(home, &[]), [1]);
+        assert_eq!(flows.work_off(other, &[]), NONE);
     }
 }
 
@@ -247,14 +245,14 @@ fn the_parts_of_a_deleted_subscription_end_when_their_topic_gives_them_up() {
 #[test]
 fn a_dead_part_can_join_for_as_long_as_it_has_its_dead_letter() {
     // The second group is older than the upgrade.
-    for level in [Level::Failures, Level::Outages] {
+    for level in [Level::NEWEST, Level::Outages] {
         let mut flows = Flows::on(Rig::at(level));
         let home = flows.home;
         let work = flows.work;
         flows.start(partial(after(home, vec![job(work); 30])));
         flows.work_off(work, &[28, 29]);
         flows.work_off(home, &[]);
-        flows.rig.apply(&Record::Level(Level::Failures.number()));
+        flows.rig.apply(&Record::Level(Level::NEWEST.number()));
         (0..2).for_each(|_| flows.pass(30 * DAY_MS));
         flows.redrive(work, 28);
         let lease = Some((work, flows.take(work)[0]));

@@ -124,9 +124,9 @@ fn no_record_visits_all_parts_of_a_cancelled_or_purged_group() {
         stored.start(vec![job(work); 999]);
         let before = stored.flows.rig.queue.work();
         if is_purge {
-            drop(stored.flows.rig.apply(&Record::TopicPurge { topic: work.topic }))
+            stored.flows.rig.apply(&Record::TopicPurge { topic: work.topic });
         } else {
-            drop(stored.flows.edit(home, Change::Cancel, 0))
+            stored.flows.edit(home, Change::Cancel, 0);
         }
         let first = stored.flows.rig.queue.work() - before;
         let most = first.max(stored.settle());

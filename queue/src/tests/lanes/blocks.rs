@@ -1,7 +1,5 @@
 //! The cost of the lanes' blocks, and the rows that `Level::First` leaves beside them.
 
-use std::hash::Hasher;
-
 use super::*;
 
 /// Returns messages whose keys and priorities come in no particular order.
@@ -32,10 +30,10 @@ fn drain(lanes: &mut Lanes, credit: u64) -> Vec<u64> {
     }
 }
 
-/// Leaves a holder in backoff, a leased one, a dead letter, long lines and an unsorted backlog, at `Level::First`.
-fn in_use(rules: SubscriptionRules) -> Lanes {
+/// Leaves a holder in backoff, a leased one, a dead letter, long lines and an unsorted backlog.
+fn in_use(level: Level, rules: SubscriptionRules) -> Lanes {
     let backlog = ["a/1", "b/2", "c/3"].repeat(20);
-    let mut lanes = Lanes::at(Level::First, TopicConfig::default(), &backlog, rules);
+    let mut lanes = Lanes::at(level, TopicConfig::default(), &backlog, rules);
     let mut step = lanes.rig.queue.sort_step().unwrap();
     for message in &lanes.published[..45] {
         let bytes = batch(std::slice::from_ref(message), 1..);
@@ -52,12 +50,13 @@ fn in_use(rules: SubscriptionRules) -> Lanes {
 fn a_backlog_takes_far_fewer_rows_and_searches_than_at_the_first_level() {
     let rules = SubscriptionRules::new;
     for rules in [ordered(), rules().fair(true), rules().priorities(true)] {
-        let [old, new] = [Level::First, Level::Accounting].map(|level| {
+        let [old, new] = [Level::First, Level::NEWEST].map(|level| {
             let mut lanes = Lanes::at(level, TopicConfig::default(), &[], rules.clone());
             lanes.rig.is_large = true;
             let before = lanes.rig.queue.work();
             let messages = scattered(4_000, 200);
             lanes.rig.publish_messages(lanes.topic, &messages);
+            lanes.rig.apply(&Record::Level(Level::NEWEST.number()));
             let rows = rows(&lanes);
             let order = drain(&mut lanes, 100);
             assert_eq!(order.len(), 4_000);
@@ -72,11 +71,11 @@ fn a_backlog_takes_far_fewer_rows_and_searches_than_at_the_first_level() {
 
 #[test]
 fn raising_the_level_keeps_holders_and_blocked_keys_and_rewrites_no_row() {
-    let mut lanes = in_use(ordered().block_key_on_dead(true));
+    let mut lanes = in_use(Level::First, ordered().block_key_on_dead(true));
     let before = rows(&lanes);
     let work = lanes.rig.queue.work();
     lanes.rig.is_large = true;
-    lanes.rig.apply(&Record::Level(Level::Accounting.number()));
+    lanes.rig.apply(&Record::Level(Level::NEWEST.number()));
     assert!(lanes.rig.queue.work() - work < 10);
     lanes.rig.is_large = false;
     assert_eq!(rows(&lanes), before);
@@ -99,50 +98,17 @@ fn raising_the_level_keeps_holders_and_blocked_keys_and_rewrites_no_row() {
 fn turns_keep_their_order_when_the_level_is_raised() {
     let rules = SubscriptionRules::new;
     for rules in [rules().fair(true), rules().priorities(true), ordered()] {
-        let [stays, raised] = [Level::First, Level::Accounting].map(|level| {
-            let mut lanes = in_use(rules.clone());
-            lanes.rig.apply(&Record::Level(level.number()));
+        let [new, raised] = [Level::NEWEST, Level::First].map(|level| {
+            let mut lanes = in_use(level, rules.clone());
+            lanes.rig.apply(&Record::Level(Level::NEWEST.number()));
             lanes.sort();
             lanes.publish(&["d/9", "a/1", "b/0", "d/9"]);
             lanes.rig.wait(1_001);
             drain(&mut lanes, 2)
         });
-        assert!(stays.len() > 40);
-        assert_eq!(stays, raised);
+        assert!(new.len() > 40);
+        assert_eq!(new, raised);
     }
-}
-
-/// The members of a cluster that run the release of data format 7 must compute the same bytes.
-#[test]
-fn the_lanes_of_the_first_level_keep_their_bytes() {
-    let rules = SubscriptionRules::new;
-    let all = [
-        ordered().block_key_on_dead(true),
-        rules().fair(true).priorities(true),
-        rules().priorities(true),
-        only("@key=a,b"),
-    ];
-    let digests = all.map(|rules| {
-        let mut lanes = in_use(rules);
-        let mut hasher = siphasher::sip::SipHasher13::new();
-        for _ in 0..2 {
-            for (id, bytes) in lanes.rig.queue.chunks() {
-                hasher.write(&id.to_le_bytes());
-                hasher.write(&bytes);
-            }
-            if lanes.rig.queue.has_unsorted() {
-                lanes.sort();
-            }
-            lanes.publish(&["a/1", "c/3", "d/5"]);
-            lanes.rig.wait(1_001);
-            lanes.get(0);
-        }
-        hasher.finish()
-    });
-    assert_eq!(
-        digests,
-        [1229893912586079437, 13926017411364650355, 16429273047623482578, 5923632728365877016]
-    );
 }
 
 #[test]

@@ -105,20 +105,18 @@ fn a_subscription_that_starts_sorting_later_catches_up_and_then_shares_the_reads
 fn what_one_publish_cannot_afford_is_left_to_the_sorter() {
     // Every second message matches, so each subscription costs 2,048.
     let messages = Vec::from_iter((0..4_096).map(|nth| message(["a", "b"][nth % 2])));
-    for (level, sorted) in [(Level::First, 4), (Level::Accounting, 8)] {
-        let mut rig = Rig::at(level);
-        rig.is_large = true;
-        let topic = rig.topic("t");
-        let subs = Vec::from_iter((0..10).map(|nth| rig.sub(topic, &format!("s{nth}"))));
-        for sub in &subs {
-            rig.set_rules(*sub, only("@key=a"));
-        }
-        rig.publish_messages(topic, &messages);
-        let is_sorted = |sub: &&_| rig.queue.lane_status(**sub).unwrap().unsorted == 0;
-        assert_eq!(subs.iter().filter(is_sorted).count(), sorted);
-        sort_steps(&mut rig, &messages, usize::MAX);
-        assert!(subs.iter().all(|sub| rig.view(*sub).backlog == 2_048));
+    let mut rig = Rig::new();
+    rig.is_large = true;
+    let topic = rig.topic("t");
+    let subs = Vec::from_iter((0..10).map(|nth| rig.sub(topic, &format!("s{nth}"))));
+    for sub in &subs {
+        rig.set_rules(*sub, only("@key=a"));
     }
+    rig.publish_messages(topic, &messages);
+    let is_sorted = |sub: &&_| rig.queue.lane_status(**sub).unwrap().unsorted == 0;
+    assert_eq!(subs.iter().filter(is_sorted).count(), 8);
+    sort_steps(&mut rig, &messages, usize::MAX);
+    assert!(subs.iter().all(|sub| rig.view(*sub).backlog == 2_048));
 }
 
 #[test]
@@ -188,7 +186,7 @@ fn a_filter_leaves_its_lane_when_the_level_is_raised() {
     let pending = lanes.rig.dispatch();
     assert!(lanes.rig.queue.delivers_after_commit(lanes.sub));
 
-    lanes.rig.apply(&Record::Level(Level::Accounting.number()));
+    lanes.rig.apply(&Record::Level(Level::NEWEST.number()));
     assert!(lanes.rig.queue.subscriptions[&lanes.sub].lanes.is_none());
     lanes.rig.grant(1, 100);
     assert!(lanes.rig.dispatch().is_empty(), "4 is not proposed twice");

@@ -340,7 +340,7 @@ fn the_first_message_of_a_take_waits_for_the_later_ones_until_the_level_is_raise
     let [first, _] = lanes.receive([0, 1]);
     lanes.act(first, SHOW);
     lanes.receive([]);
-    lanes.rig.apply(&Record::Level(Level::Accounting.number()));
+    lanes.rig.apply(&Record::Level(Level::NEWEST.number()));
     lanes.receive([0]);
 }
 
@@ -526,26 +526,24 @@ fn a_lower_limit_drops_sorted_messages_in_steps() {
 }
 
 #[test]
-fn a_suspect_is_delivered_although_its_key_keeps_reaching_its_limit() {
-    let rules = SubscriptionRules::new().max_in_flight_per_key(1);
-    let mut lanes = Lanes::at(Level::Accounting, TopicConfig::default(), &[], rules);
-    lanes.publish(&["k", "z", "x", "y", "k", "k"]);
-    assert_eq!(lanes.get(2), [0, 1]);
+fn a_suspect_waits_while_its_key_is_at_its_limit_and_then_goes_first() {
+    let mut lanes = Lanes::new(SubscriptionRules::new().max_in_flight_per_key(1));
+    lanes.publish(&["k", "z"]);
     for session in [2, 3] {
-        lanes.rig.consumer(lanes.sub, session, 1);
-        lanes.rig.run();
+        lanes.rig.consumer(lanes.sub, session, 2);
+        assert_eq!(lanes.rig.offsets(), [0, 1]);
+        let session = SessionId(session);
+        let begun = vec![OffsetRun { offset: Offset(0), count: 2 }];
+        lanes.rig.apply(&Record::SessionEnd { session, clean: false, begun, story: None });
+        lanes.rig.wait(5_000);
     }
-    let session = SessionId(1);
-    let begun = vec![OffsetRun { offset: Offset(0), count: 2 }];
-    lanes.rig.apply(&Record::SessionEnd { session, clean: false, begun, story: None });
-    lanes.rig.edit(&Collection::Subscription(lanes.sub), Change::Cancel, &[1]);
-    [2, 3].into_iter().for_each(|session| lanes.rig.grant(session, 10));
-    assert_eq!(lanes.rig.offsets(), [4]);
-
-    // Session 2 is being drained, and must not take these although the suspect's key is at its limit.
-    lanes.publish(&["p", "q"]);
-    assert!(lanes.rig.run().iter().all(|got| got.session == 3));
+    // The session holds one suspect, so a later message takes the place of the other's key.
+    lanes.publish(&["z", "z"]);
+    assert_eq!(lanes.get(10), [0, 2]);
+    lanes.ack(0);
+    assert_eq!(lanes.get(0), NONE);
     lanes.ack(2);
-    lanes.ack(4);
-    assert_eq!(lanes.rig.offsets()[0], 0);
+    lanes.rig.run();
+    let leases = &lanes.rig.queue.subscriptions[&lanes.sub].leases;
+    assert_eq!([1, 3].map(|offset| leases.get(offset).is_some()), [true, false]);
 }

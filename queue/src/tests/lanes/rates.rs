@@ -175,29 +175,16 @@ fn a_smaller_burst_leaves_no_key_stuck() {
 }
 
 #[test]
-fn a_lower_rate_grants_a_new_burst_only_below_level_4() {
+fn a_lower_rate_grants_no_new_burst() {
     let of_key = |rate| SubscriptionRules::new().rate_per_key_per_hour(rate).burst_per_key(10);
     let of_all = |rate| SubscriptionRules::new().rate_per_hour(rate).rate_burst(10);
     for rules in [of_key, of_all] {
-        for (level, extra) in [(Level::Causes, 9), (Level::Tasks, 0)] {
-            let mut lanes = Lanes::at(level, TopicConfig::default(), &[], rules(600));
-            lanes.publish(&["a"; 20]);
-            assert_eq!(lanes.get(100).len(), 10);
-            lanes.update(rules(60));
-            assert_eq!(lanes.timeline(1_000).len(), extra, "{level:?}");
-        }
+        let mut lanes = Lanes::new(rules(600));
+        lanes.publish(&["a"; 20]);
+        assert_eq!(lanes.get(100).len(), 10);
+        lanes.update(rules(60));
+        assert_eq!(lanes.timeline(1_000).len(), 0);
     }
-}
-
-#[test]
-fn a_rate_per_day_is_rounded_or_refused_below_level_4() {
-    let rig = Rig::at(Level::Causes);
-    let none = SubscriptionRules::new;
-    let logged = |rules| rig.queue.loggable_subscription_rules(rules).ok();
-    let daily = none().rate_per_day(47).rate_per_key_per_day(1_000);
-    assert_eq!(logged(daily), Some(none().rate_per_hour(1).rate_per_key_per_hour(41)));
-    assert_eq!(logged(none().rate_per_day(0)), Some(none().rate_per_hour(0)));
-    assert_eq!(logged(none().rate_per_key_per_day(23)), None);
 }
 
 #[test]
@@ -216,15 +203,7 @@ fn idle_keys_are_forgotten_without_consumers_but_not_before_their_buckets_are_fu
 }
 
 #[test]
-fn the_rule_needs_level_3_and_a_queue() {
-    let mut rig = Rig::at(Level::Accounting);
-    let topic = rig.topic("t");
-    let refused = create(&mut rig, topic, SubscriptionMode::Queue, each_second(1));
-    assert_eq!(code(&refused), Some(ErrorCode::InvalidPolicy));
-    let removal = SubscriptionRules::new().rate_per_key_per_hour(0);
-    let logged = rig.queue.loggable_subscription_rules(removal.burst_per_key(0));
-    assert_eq!(logged, Ok(SubscriptionRules::new()));
-
+fn the_rule_needs_a_queue() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let refused = create(&mut rig, topic, SubscriptionMode::Stream, each_second(1));

@@ -24,9 +24,9 @@ fn kinds() -> Vec<(SubscriptionRules, u32)> {
 
 impl Lanes {
     /// Returns a subscription that has acknowledged messages 0 and 1 of one key, and is running 2.
-    fn running_third(level: Level, rules: SubscriptionRules, max_in_flight: u32) -> Self {
+    fn running_third(rules: SubscriptionRules, max_in_flight: u32) -> Self {
         let config = TopicConfig { retention_ms: 3_600_000, ..TopicConfig::default() };
-        let mut lanes = Self::at(level, config, &[], rules);
+        let mut lanes = Self::at(Level::NEWEST, config, &[], rules);
         let patch = SubscriptionPatch {
             max_in_flight: Some(max_in_flight),
             ..SubscriptionPatch::default()
@@ -73,7 +73,7 @@ impl Lanes {
 fn a_retry_follows_the_replay_with_its_attempts_and_its_due_time() {
     for kind @ (rules, max_in_flight) in &kinds() {
         for is_due in [true, false] {
-            let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+            let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
             lanes.nack(2);
             lanes.seek();
             if !is_due {
@@ -90,7 +90,7 @@ fn a_retry_follows_the_replay_with_its_attempts_and_its_due_time() {
 fn a_job_that_has_taken_over_a_backoff_follows_the_replay() {
     for kind @ (rules, max_in_flight) in &kinds() {
         for seeks_first in [true, false] {
-            let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+            let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
             lanes.ack(2);
             lanes.send_update();
             assert_eq!(lanes.get(1), [3], "{kind:?}");
@@ -143,7 +143,7 @@ fn a_running_update_runs_again_after_the_replayed_ones_even_without_an_order() {
 fn a_running_message_keeps_its_lease_and_is_replayed_after_its_ack() {
     for kind @ (rules, max_in_flight) in &kinds() {
         for (is_sorted, seeks) in [(true, 1), (false, 1), (true, 2)] {
-            let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+            let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
             for _ in 0..seeks {
                 lanes.seek();
                 if is_sorted {
@@ -160,7 +160,7 @@ fn a_running_message_keeps_its_lease_and_is_replayed_after_its_ack() {
 #[test]
 fn a_running_message_that_fails_is_retried_after_the_replay_and_only_once() {
     for kind @ (rules, max_in_flight) in &kinds() {
-        let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+        let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
         lanes.seek();
         lanes.nack(2);
         lanes.rig.wait(1_001);
@@ -171,7 +171,7 @@ fn a_running_message_that_fails_is_retried_after_the_replay_and_only_once() {
 #[test]
 fn a_running_message_that_dies_stays_dead() {
     for kind @ (rules, max_in_flight) in &kinds() {
-        let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+        let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
         lanes.seek();
         lanes.reject(2);
         assert_eq!(lanes.work(), [(0, 1), (1, 1)], "{kind:?}");
@@ -181,7 +181,7 @@ fn a_running_message_that_dies_stays_dead() {
 #[test]
 fn a_late_ack_after_the_replay_does_not_leave_the_older_message_last() {
     for kind @ (rules, max_in_flight) in &kinds() {
-        let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+        let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
         lanes.nack(2);
         lanes.seek();
         assert_eq!(lanes.work(), [(0, 1), (1, 1)], "{kind:?}");
@@ -195,7 +195,7 @@ fn strict_order_holds_while_replayed_messages_fail() {
     let is_strict =
         |(rules, _): &(SubscriptionRules, u32)| rules.is_ordered() || rules.max_retrying.is_some();
     for kind @ (rules, max_in_flight) in kinds().iter().filter(|kind| is_strict(kind)) {
-        let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+        let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
         lanes.nack(2);
         lanes.publish(&["a"]);
         lanes.seek();
@@ -214,7 +214,7 @@ fn strict_order_holds_while_replayed_messages_fail() {
 
 #[test]
 fn a_running_message_of_another_key_is_not_replayed() {
-    let mut lanes = Lanes::running_third(Level::NEWEST, ordered(), 100);
+    let mut lanes = Lanes::running_third(ordered(), 100);
     lanes.ack(2);
     lanes.publish(&["b", ""]);
     assert_eq!(lanes.get(2), [3, 4]);
@@ -228,7 +228,7 @@ fn a_running_message_of_another_key_is_not_replayed() {
 #[test]
 fn a_seek_that_replays_nothing_before_a_running_message_does_not_replay_it() {
     for kind @ (rules, max_in_flight) in &kinds() {
-        let mut lanes = Lanes::running_third(Level::NEWEST, rules.clone(), *max_in_flight);
+        let mut lanes = Lanes::running_third(rules.clone(), *max_in_flight);
         let subscription = lanes.sub;
         let to = StartPosition::At(Offset(2));
         lanes.rig.apply(&Record::SubscriptionSeek { subscription, to });
@@ -251,13 +251,4 @@ fn a_replay_inside_a_visibility_take_waits_for_the_whole_take() {
         lanes.rig.act(sub, lease, Action::Delete).unwrap();
     }
     assert_eq!(lanes.work(), [(1, 1), (2, 1)]);
-}
-
-#[test]
-fn at_level_3_the_holder_goes_before_the_replay() {
-    let mut lanes = Lanes::running_third(Level::Causes, ordered(), 100);
-    lanes.nack(2);
-    lanes.seek();
-    lanes.rig.wait(1_001);
-    assert_eq!(lanes.work(), [(2, 2), (0, 1), (1, 1)]);
 }

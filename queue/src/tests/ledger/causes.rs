@@ -2,8 +2,6 @@
 
 use super::*;
 
-const BOTH: [Level; 2] = [Level::Accounting, Level::Causes];
-
 impl Case {
     fn unsubscribe(&mut self) {
         self.rig.apply(&Record::SubscriptionDelete { subscription: self.sub });
@@ -34,8 +32,8 @@ impl Case {
 }
 
 /// Returns a topic without subscriptions that has a message for each key.
-fn with_backlog(level: Level, keys: &str) -> Case {
-    let mut case = Case::with(level, SubscriptionRules::new());
+fn with_backlog(keys: &str) -> Case {
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
     case.publish(keys);
     case.unsubscribe();
     case
@@ -43,22 +41,18 @@ fn with_backlog(level: Level, keys: &str) -> Case {
 
 #[test]
 fn a_subscription_that_starts_late_leaves_the_backlog() {
-    let left = BOTH.map(|level| {
-        let mut case = with_backlog(level, "aaa");
-        case.watch_from_latest();
-        let ranges = vec![crate::OffsetRun { offset: Offset(0), count: 3 }];
-        case.rig.apply(&Record::Reclaim { topic: case.topic, ranges });
-        let shown =
-            (case.unclaimed(), case.rig.queue.live_between(case.topic, Offset(0), Offset(3)));
-        case.resubscribe(SubscriptionRules::new());
-        (shown, case.backlog_and_dead().0)
-    });
-    assert_eq!(left, [((0, 0), 0), ((3, 3), 3)]);
+    let mut case = with_backlog("aaa");
+    case.watch_from_latest();
+    let ranges = vec![crate::OffsetRun { offset: Offset(0), count: 3 }];
+    case.rig.apply(&Record::Reclaim { topic: case.topic, ranges });
+    let shown = (case.unclaimed(), case.rig.queue.live_between(case.topic, Offset(0), Offset(3)));
+    case.resubscribe(SubscriptionRules::new());
+    assert_eq!((shown, case.backlog_and_dead().0), ((3, 3), 3));
 }
 
 #[test]
 fn a_filter_discards_later_messages_but_not_the_backlog() {
-    let mut case = with_backlog(Level::Causes, "abb");
+    let mut case = with_backlog("abb");
     case.resubscribe(only_key("a"));
     case.publish("bbbb");
     case.consume(1, None);
@@ -68,7 +62,7 @@ fn a_filter_discards_later_messages_but_not_the_backlog() {
 
 #[test]
 fn a_seek_past_untested_messages_leaves_them_to_other_subscriptions() {
-    let mut case = with_backlog(Level::Causes, "bb");
+    let mut case = with_backlog("bb");
     case.sub = subscribe(&mut case.rig, case.topic, "s", only_key("a"));
     case.seek(2);
     assert_eq!(case.unclaimed(), 2);
@@ -76,26 +70,21 @@ fn a_seek_past_untested_messages_leaves_them_to_other_subscriptions() {
 
 #[test]
 fn a_deleted_subscription_leaves_what_no_other_has_handled() {
-    let left = BOTH.map(|level| {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        let other = subscribe(&mut case.rig, case.topic, "other", only_key("a"));
-        case.rig.consumer(other, 2, 0);
-        case.publish("abb");
-        case.consume_in(other, 2, 1, None);
-        let impact = case
-            .rig
-            .queue
-            .impact(&Record::SubscriptionDelete { subscription: case.sub }, case.rig.now);
-        case.unsubscribe();
-        case.resubscribe(SubscriptionRules::new());
-        (impact.kept, case.backlog_and_dead().0)
-    });
-    assert_eq!(left, [(0, 0), (2, 2)]);
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    let other = subscribe(&mut case.rig, case.topic, "other", only_key("a"));
+    case.rig.consumer(other, 2, 0);
+    case.publish("abb");
+    case.consume_in(other, 2, 1, None);
+    let impact =
+        case.rig.queue.impact(&Record::SubscriptionDelete { subscription: case.sub }, case.rig.now);
+    case.unsubscribe();
+    case.resubscribe(SubscriptionRules::new());
+    assert_eq!((impact.kept, case.backlog_and_dead().0), (2, 2));
 }
 
 #[test]
 fn deleting_the_last_subscription_does_not_count_a_message_that_its_own_ttl_keeps() {
-    let mut case = with_backlog(Level::Causes, "");
+    let mut case = with_backlog("");
     let patch = TopicPatch { ttl_ms: Some(Some(1_000)), ..TopicPatch::default() };
     let topic = case.topic;
     case.rig.apply(&Record::TopicUpdate { topic, patch });
@@ -132,25 +121,22 @@ fn redriven_messages_outlive_their_subscription() {
 
 #[test]
 fn a_parked_dead_letter_outlives_its_reader() {
-    let left = BOTH.map(|level| {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        let topic = case.dead_topic();
-        subscribe(&mut case.rig, topic, "pager", only_key("b"));
-        let subscription = case.rig.sub(topic, "reader");
-        case.rig.consumer(subscription, 2, 0);
-        case.publish_dead("a");
-        case.settle_down();
-        case.consume_in(subscription, 2, 1, Some(reject()));
-        case.rig.apply(&Record::SubscriptionDelete { subscription });
-        case.settle_down();
-        case.backlog_and_dead().1
-    });
-    assert_eq!(left, [0, 1]);
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    let topic = case.dead_topic();
+    subscribe(&mut case.rig, topic, "pager", only_key("b"));
+    let subscription = case.rig.sub(topic, "reader");
+    case.rig.consumer(subscription, 2, 0);
+    case.publish_dead("a");
+    case.settle_down();
+    case.consume_in(subscription, 2, 1, Some(reject()));
+    case.rig.apply(&Record::SubscriptionDelete { subscription });
+    case.settle_down();
+    assert_eq!(case.backlog_and_dead().1, 1);
 }
 
 #[test]
 fn a_limit_and_a_ttl_remove_unclaimed_messages() {
-    let mut case = with_backlog(Level::Causes, "aaa");
+    let mut case = with_backlog("aaa");
     case.watch_from_latest();
     case.limit(2, OnLimit::Drop);
     case.settle_down();
@@ -174,7 +160,7 @@ fn an_upgrade_counts_the_backlog_and_the_unseen_dead_letters_as_unhandled() {
     case.publish("aaa");
     case.consume(1, None);
     case.settle_down();
-    case.rig.apply(&Record::Level(Level::Causes.number()));
+    case.rig.apply(&Record::Level(Level::NEWEST.number()));
     assert_eq!(case.topic_ledger(), "2 = 2 unfinished");
     assert_eq!(case.redrive(RedriveTarget::Subscription).done, 1);
 }
@@ -183,8 +169,8 @@ fn an_upgrade_counts_the_backlog_and_the_unseen_dead_letters_as_unhandled() {
 fn a_limit_counts_the_age_of_a_redriven_message_from_its_return() {
     // With a lease before it, the redriven message is above the ack floor.
     for leases in [0, 1] {
-        let left = |level, later: &str| {
-            let mut case = Case::with(level, SubscriptionRules::new());
+        let left = |later: &str| {
+            let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
             case.publish(&"a".repeat(leases as usize));
             case.rig.grant(1, leases);
             case.rig.run();
@@ -196,45 +182,39 @@ fn a_limit_counts_the_age_of_a_redriven_message_from_its_return() {
             case.settle_down();
             Vec::from_iter(case.consume(3, None).into_iter().map(|at| at - leases))
         };
-        assert_eq!(left(Level::Accounting, "aa"), [2, 3, 4]);
-        assert_eq!(left(Level::Causes, "aa"), [0, 3, 4]);
-        assert_eq!(left(Level::Causes, "aaa"), [3, 4, 5]);
+
+        assert_eq!(left("aa"), [0, 3, 4]);
+        assert_eq!(left("aaa"), [3, 4, 5]);
     }
 }
 
 #[test]
 fn a_message_evicts_nothing_until_the_filter_has_passed_it() {
-    let left = BOTH.map(|level| {
-        let mut case = Case::with(level, only_key("a"));
-        case.limit(3, OnLimit::Drop);
-        case.publish("aaa");
-        case.set_rules(SubscriptionRules::new().priorities(true));
-        case.publish("bba");
-        case.rig.run();
-        case.settle_down();
-        case.backlog_and_dead().0
-    });
-    assert_eq!(left, [1, 3]);
+    let mut case = Case::with(Level::NEWEST, only_key("a"));
+    case.limit(3, OnLimit::Drop);
+    case.publish("aaa");
+    case.set_rules(SubscriptionRules::new().priorities(true));
+    case.publish("bba");
+    case.rig.run();
+    case.settle_down();
+    assert_eq!(case.backlog_and_dead().0, 3);
 }
 
 #[test]
 fn an_eviction_that_is_no_longer_needed_takes_nothing() {
-    let left = BOTH.map(|level| {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        case.publish("aaa");
-        case.limit(1, OnLimit::Drop);
-        let proposals = case.rig.dispatch();
-        case.limit(9, OnLimit::Drop);
-        proposals.iter().for_each(|it| case.rig.enact(it, &mut Vec::new()));
-        case.rig.grant(1, 9);
-        case.rig.offsets()
-    });
-    assert_eq!(left, [vec![2], vec![0, 1, 2]]);
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    case.publish("aaa");
+    case.limit(1, OnLimit::Drop);
+    let proposals = case.rig.dispatch();
+    case.limit(9, OnLimit::Drop);
+    proposals.iter().for_each(|it| case.rig.enact(it, &mut Vec::new()));
+    case.rig.grant(1, 9);
+    assert_eq!(case.rig.offsets(), [0, 1, 2]);
 }
 
 #[test]
 fn a_seek_for_unclaimed_messages_replays_none_that_the_topic_does_not_retain() {
-    let mut case = with_backlog(Level::Causes, "b");
+    let mut case = with_backlog("b");
     case.resubscribe(only_key("a"));
     case.publish("aa");
     case.consume(2, None);
@@ -259,7 +239,7 @@ fn handled_messages_do_not_count_again_when_the_last_subscription_goes() {
 
 #[test]
 fn a_longer_ttl_of_its_own_keeps_an_unclaimed_message() {
-    let mut case = with_backlog(Level::Causes, "");
+    let mut case = with_backlog("");
     case.update_topic(case.topic, |patch| patch.ttl_ms = Some(Some(1_000)));
     case.send(Message { ttl_ms: 9_000, ..Message::new("x") });
     case.rig.run_for(2_000);
@@ -304,7 +284,7 @@ fn a_message_that_was_gone_for_a_subscription_is_open_to_it_only_while_it_is_unc
 
 #[test]
 fn unclaimed_messages_do_not_block_a_redrive() {
-    let mut case = with_backlog(Level::Causes, "bb");
+    let mut case = with_backlog("bb");
     case.resubscribe(only_key("a"));
     case.limit(2, OnLimit::RefusePublish);
     case.publish_dead("a");
@@ -313,19 +293,16 @@ fn unclaimed_messages_do_not_block_a_redrive() {
 
 #[test]
 fn a_new_subscription_gets_no_finished_message_that_only_a_waiting_one_keeps_stored() {
-    let backlogs = BOTH.map(|level| {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        for outcome in [Some(nack()), None, Some(reject())] {
-            case.publish("a");
-            case.consume(1, outcome);
-        }
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    for outcome in [Some(nack()), None, Some(reject())] {
         case.publish("a");
-        case.rig.edit(&Collection::Subscription(case.sub), Change::Cancel, &[3]);
-        case.sub = case.rig.sub(case.topic, "renamed");
-        case.seek(0);
-        case.backlog_and_dead().0
-    });
-    assert_eq!(backlogs, [4, 1]);
+        case.consume(1, outcome);
+    }
+    case.publish("a");
+    case.rig.edit(&Collection::Subscription(case.sub), Change::Cancel, &[3]);
+    case.sub = case.rig.sub(case.topic, "renamed");
+    case.seek(0);
+    assert_eq!(case.backlog_and_dead().0, 1);
 }
 
 #[test]

@@ -136,14 +136,14 @@ fn a_long_run_is_erased_in_steps_and_leaves_no_row() {
 }
 
 #[test]
-fn nothing_is_erased_below_the_level_or_without_valid_outcomes() {
-    let refusal = |level, outcomes: &[MessageOutcome]| {
-        let case = Case::with(level, SubscriptionRules::new());
+fn nothing_is_erased_without_valid_outcomes() {
+    let refusal = |outcomes: &[MessageOutcome]| {
+        let case = Case::with(Level::NEWEST, SubscriptionRules::new());
         let call = PurgeFinished::new("t", "s", outcomes);
         case.rig.queue.plan_erasure(case.sub, &call).unwrap_err().to_string()
     };
-    assert!(refusal(Level::Causes, &[Acked]).contains("feature level 4"));
-    assert!(refusal(Level::Tasks, &[Dead, Purged]).contains("one or more"));
-    assert!(refusal(Level::Tasks, &[Purged]).contains("one or more"));
-    assert!(refusal(Level::Tasks, &[]).contains("one or more"));
+
+    assert!(refusal(&[Dead, Purged]).contains("one or more"));
+    assert!(refusal(&[Purged]).contains("one or more"));
+    assert!(refusal(&[]).contains("one or more"));
 }

@@ -4,14 +4,12 @@ use super::*;
 
 #[test]
 fn a_first_filter_applies_only_to_later_messages() {
-    for (level, backlog) in [(Level::First, 1), (Level::Accounting, 4)] {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        case.publish("bbb");
-        case.set_rules(only_key("a"));
-        case.publish("ab");
-        case.settle_down();
-        assert_eq!(case.backlog_and_dead(), (backlog, 0), "{level:?}");
-    }
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    case.publish("bbb");
+    case.set_rules(only_key("a"));
+    case.publish("ab");
+    case.settle_down();
+    assert_eq!(case.backlog_and_dead(), (4, 0));
 }
 
 #[test]
@@ -75,19 +73,17 @@ fn a_filter_without_a_match_counts_what_it_has_discarded() {
 
 #[test]
 fn a_dead_letter_that_only_a_filter_has_finished_stays() {
-    for (level, dead) in [(Level::First, 0), (Level::Accounting, 2)] {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        let topic = case.dead_topic();
-        let pager = subscribe(&mut case.rig, topic, "pager", only_key("a"));
-        case.rig.consumer(pager, 2, 0);
-        case.publish_dead("bab");
-        case.settle_down();
-        case.consume_in(pager, 2, 1, None);
-        case.settle_down();
-        assert_eq!(case.backlog_and_dead(), (0, dead), "{level:?}");
-        assert_eq!(case.rig.queue.topic_usage(topic).messages, dead);
-        assert_eq!(case.redrive(RedriveTarget::Subscription).done, dead);
-    }
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    let topic = case.dead_topic();
+    let pager = subscribe(&mut case.rig, topic, "pager", only_key("a"));
+    case.rig.consumer(pager, 2, 0);
+    case.publish_dead("bab");
+    case.settle_down();
+    case.consume_in(pager, 2, 1, None);
+    case.settle_down();
+    assert_eq!(case.backlog_and_dead(), (0, 2));
+    assert_eq!(case.rig.queue.topic_usage(topic).messages, 2);
+    assert_eq!(case.redrive(RedriveTarget::Subscription).done, 2);
 }
 
 #[test]
@@ -113,14 +109,12 @@ fn a_dead_letter_is_handled_once_one_reader_has_had_it_and_the_others_have_exclu
 
 #[test]
 fn a_redrive_to_the_topic_reaches_the_subscription_whose_filter_has_changed_since() {
-    for (level, backlog) in [(Level::First, 0), (Level::Accounting, 1)] {
-        let mut case = Case::with(level, only_key("a"));
-        let other = subscribe(&mut case.rig, case.topic, "other", only_key("b"));
-        case.publish_dead("a");
-        case.set_rules(only_key("b"));
-        assert_eq!(case.redrive(RedriveTarget::Topic).done, 1);
-        case.settle_down();
-        assert_eq!(case.backlog_and_dead(), (backlog, 0), "{level:?}");
-        assert_eq!(case.rig.view(other).backlog, 0);
-    }
+    let mut case = Case::with(Level::NEWEST, only_key("a"));
+    let other = subscribe(&mut case.rig, case.topic, "other", only_key("b"));
+    case.publish_dead("a");
+    case.set_rules(only_key("b"));
+    assert_eq!(case.redrive(RedriveTarget::Topic).done, 1);
+    case.settle_down();
+    assert_eq!(case.backlog_and_dead(), (1, 0));
+    assert_eq!(case.rig.view(other).backlog, 0);
 }

@@ -254,14 +254,13 @@ fn a_history_needs_a_retention_and_ends_with_it() {
 }
 
 #[test]
-fn the_first_level_keeps_no_history_and_logs_no_operator() {
+fn a_message_that_was_finished_at_the_first_level_has_no_history() {
     let mut case = Case::with(Level::First, SubscriptionRules::new());
     case.retain(case.topic);
     case.publish("a");
     case.consume(1, None);
+    case.rig.apply(&Record::Level(Level::NEWEST.number()));
     assert_eq!((case.story(0), case.runs()), ("not_recorded".into(), 0));
-    let purge = Record::TopicPurge { topic: case.topic };
-    assert_eq!(case.rig.queue.operator_record(&purge, "ops"), None);
 }
 
 #[test]

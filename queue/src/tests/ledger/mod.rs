@@ -252,7 +252,7 @@ fn an_older_subscription_starts_its_ledger_with_its_backlog() {
     case.publish("aaaaa");
     case.consume(2, None);
     assert_eq!(case.rig.queue.ledger(case.sub), None);
-    case.rig.apply(&Record::Level(Level::Accounting.number()));
+    case.rig.apply(&Record::Level(Level::NEWEST.number()));
     assert_eq!(case.rig.queue.ledger(case.sub).unwrap().since, case.rig.now);
     case.consume(1, None);
     assert_eq!(case.ledger(), "3 = 2 unfinished + 1 acked");

@@ -8,8 +8,7 @@ use super::*;
 use crate::tests::dead::hooks::hook_has_run;
 use crate::{BulkOperation, BulkRecord, DeadLetterLink, QueueChange, SqsQueueRecord};
 
-/// Returns the change that names an SQS queue's dead-letter topic, or returns to the default. Below `Level::Causes`, only
-/// SQS can chain dead-letter topics.
+/// Returns the change that names an SQS queue's dead-letter topic, or returns to the default.
 fn link(topic: Option<&str>) -> QueueChange {
     let link = topic.map(|topic| DeadLetterLink { topic: topic.into(), max_deliveries: 100 });
     QueueChange { dead_letter: Some(link), ..QueueChange::default() }
@@ -45,8 +44,8 @@ impl Case {
 }
 
 /// Returns a subscription that parks, with a redriven message whose offset the topic has removed.
-fn with_returned(level: Level) -> Case {
-    let mut case = Case::with(level, SubscriptionRules::new());
+fn with_returned() -> Case {
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
     case.publish_dead("a");
     case.redrive(RedriveTarget::Subscription);
     case.start_parking();
@@ -56,10 +55,8 @@ fn with_returned(level: Level) -> Case {
 
 #[test]
 fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
-    for (level, is_retained, place) in
-        [(Level::Causes, false, 0), (Level::Tasks, false, 1), (Level::Tasks, true, 0)]
-    {
-        let mut case = Case::with(level, SubscriptionRules::new());
+    for (is_retained, place) in [(false, 1), (true, 0)] {
+        let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
         case.set_history(HOUR_MS);
         case.start_parking();
         if is_retained {
@@ -80,7 +77,7 @@ fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
 
 #[test]
 fn a_hook_that_keeps_a_returned_message_as_its_copy_counts_a_success() {
-    let mut case = with_returned(Level::Outages);
+    let mut case = with_returned();
     let counted = |case: &Case| {
         let counters = case.rig.queue.activity(case.sub, case.rig.now).unwrap().counters;
         (counters.acked, counters.dead)
@@ -93,23 +90,21 @@ fn a_hook_that_keeps_a_returned_message_as_its_copy_counts_a_success() {
 
 #[test]
 fn a_limit_evicts_the_copy_of_a_parked_message_to_a_later_dead_letter_topic() {
-    for (level, letters) in [(Level::Causes, 0), (Level::Tasks, 1)] {
-        let mut case = with_returned(level);
-        case.consume(1, Some(reject()));
-        assert_eq!(case.backlog_and_dead(), (0, 1));
-        case.overflow_to_dead_letters();
-        case.settle_down();
-        assert_eq!(case.rig.queue.first_kept(case.topic), Offset(2));
-        assert_eq!(case.backlog_and_dead(), (1, letters));
-        assert_eq!(case.rig.queue.dropped_by_limit(case.topic), 1 - letters);
-        assert_eq!(case.keeps_body(0), letters == 1);
-        assert_eq!(case.ledger(), "3 = 1 unfinished + 2 dead_lettered");
-    }
+    let mut case = with_returned();
+    case.consume(1, Some(reject()));
+    assert_eq!(case.backlog_and_dead(), (0, 1));
+    case.overflow_to_dead_letters();
+    case.settle_down();
+    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(2));
+    assert_eq!(case.backlog_and_dead(), (1, 1));
+    assert_eq!(case.rig.queue.dropped_by_limit(case.topic), 0);
+    assert!(case.keeps_body(0));
+    assert_eq!(case.ledger(), "3 = 1 unfinished + 2 dead_lettered");
 }
 
 #[test]
 fn a_seek_replays_the_copy_of_a_parked_message_and_ends_its_death() {
-    let mut case = with_returned(Level::NEWEST);
+    let mut case = with_returned();
     case.consume(1, Some(reject()));
     case.seek(0);
     assert_eq!(case.backlog_and_dead(), (1, 0));
@@ -132,42 +127,14 @@ fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
 
 #[test]
 fn a_message_that_is_parked_during_a_purge_in_steps_is_purged() {
-    for (level, left) in [(Level::Causes, 1), (Level::Tasks, 0)] {
-        let mut case = with_returned(level);
-        let begin = Record::Bulk(BulkRecord::Begin(BulkOperation::Purge(case.topic)));
-        assert!(matches!(case.rig.apply(&begin), Applied::Continues(_)));
-        let kill = Change::DeadLetter { operator: "ann".into() };
-        let results = case.rig.edit(&Collection::Subscription(case.sub), kill, &[0]);
-        assert_eq!(results, [EditResult::Changed]);
-        case.settle_down();
-        assert!(!case.rig.queue.has_bulk_operations());
-        assert_eq!(case.rig.queue.topic_usage(case.topic).messages, left);
-        assert_eq!(case.backlog_and_dead(), (0, 0));
-    }
-}
-
-#[test]
-fn at_level_2_a_message_that_is_parked_at_a_removed_offset_stops_the_trimming() {
-    let mut case = with_returned(Level::Accounting);
-    // This rule breaks the invariant that the topic has every offset that a subscription needs.
-    case.rig.is_large = true;
-    case.consume(1, Some(reject()));
-    case.publish("b");
-    assert_eq!(case.consume(1, None), [1], "no copy was appended");
+    let mut case = with_returned();
+    let begin = Record::Bulk(BulkRecord::Begin(BulkOperation::Purge(case.topic)));
+    assert!(matches!(case.rig.apply(&begin), Applied::Continues(_)));
+    let kill = Change::DeadLetter { operator: "ann".into() };
+    let results = case.rig.edit(&Collection::Subscription(case.sub), kill, &[0]);
+    assert_eq!(results, [EditResult::Changed]);
     case.settle_down();
-    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
-    assert_eq!(case.backlog_and_dead(), (0, 1));
-}
-
-#[test]
-fn at_level_2_a_limit_makes_no_dead_letter_of_a_parked_message() {
-    let mut case = Case::with(Level::Accounting, SubscriptionRules::new());
-    case.start_parking();
-    case.publish_dead("a");
-    case.overflow_to_dead_letters();
-    let topic = case.topic;
-    let first = Offset(1);
-    case.rig.apply(&Record::Trim { topic, first });
-    assert_eq!(case.rig.queue.first_kept(topic), Offset(0));
-    assert!(case.rig.dead_letters("t", "s").is_empty());
+    assert!(!case.rig.queue.has_bulk_operations());
+    assert_eq!(case.rig.queue.topic_usage(case.topic).messages, 0);
+    assert_eq!(case.backlog_and_dead(), (0, 0));
 }

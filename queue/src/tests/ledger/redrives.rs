@@ -6,9 +6,9 @@ use super::*;
 
 const TARGETS: [RedriveTarget; 2] = [RedriveTarget::Subscription, RedriveTarget::Topic];
 
-fn blocking(level: Level) -> Case {
+fn blocking() -> Case {
     let rules = SubscriptionRules::new().order_by_key(true);
-    Case::with(level, rules.block_key_on_dead(true))
+    Case::with(Level::NEWEST, rules.block_key_on_dead(true))
 }
 
 #[test]
@@ -34,13 +34,15 @@ fn a_dead_letter_without_room_stays_dead() {
 }
 
 #[test]
-fn at_the_first_level_a_redrive_ignores_the_limit_and_an_upgrade_evicts_none_of_it() {
-    let mut case = Case::with(Level::First, SubscriptionRules::new());
-    case.publish_dead("aaaaaaaa");
-    case.limit(4, OnLimit::Drop);
-    assert_eq!(case.redrive(RedriveTarget::Subscription).done, 8);
-    case.rig.apply(&Record::Level(Level::Accounting.number()));
-    case.publish("b");
+fn an_upgrade_evicts_nothing_that_the_first_level_has_redriven_beyond_the_limit() {
+    // Eight dead letters were redriven into a topic whose limit drops all but four messages.
+    let name = "ledger::redrives::at_the_first_level_a_redrive_ignores_the_limit_and_an_upgrade_evicts_none_of_it";
+    let rig = Rig::before_raise(Level::First, name);
+    let topic = rig.queue.topic_id("t").unwrap();
+    let sub = rig.queue.subscription_id(topic, "s").unwrap();
+    let mut case = Case { rig, topic, sub, published: Vec::new() };
+    case.rig.apply(&Record::Level(Level::NEWEST.number()));
+    case.rig.publish(topic, 1);
     case.settle_down();
     assert_eq!(case.backlog_and_dead(), (9, 0));
 }
@@ -85,23 +87,21 @@ fn a_message_that_is_redriven_below_the_ack_floor_counts_towards_the_limit() {
 
 #[test]
 fn a_redriven_message_expires_by_the_time_since_its_redrive() {
-    for (level, after) in [(Level::First, (2, 0)), (Level::Accounting, (1, 1))] {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        case.publish_dead("aa");
-        case.update_topic(case.topic, |patch| patch.ttl_ms = Some(Some(5_000)));
-        case.rig.run_for(6_000);
-        case.redrive(RedriveTarget::Subscription);
-        case.rig.queue.renew(SessionId(1), case.rig.now);
-        case.rig.grant(1, 1);
-        let (_, leased) = case.rig.run_for(4_900)[0];
-        assert_eq!(case.backlog_and_dead(), (2, 0));
-        case.rig.run_for(200);
-        assert_eq!(case.backlog_and_dead(), after, "the leased one is left");
-        case.rig.nack(case.sub, 1, leased.offset, leased.delivery);
-        let letters = case.rig.dead_letters("t", "s");
-        assert_eq!(letters.len() as u64, 2 * after.1);
-        assert!(letters.iter().all(|at| at.1.reason == DeadReason::Expired));
-    }
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    case.publish_dead("aa");
+    case.update_topic(case.topic, |patch| patch.ttl_ms = Some(Some(5_000)));
+    case.rig.run_for(6_000);
+    case.redrive(RedriveTarget::Subscription);
+    case.rig.queue.renew(SessionId(1), case.rig.now);
+    case.rig.grant(1, 1);
+    let (_, leased) = case.rig.run_for(4_900)[0];
+    assert_eq!(case.backlog_and_dead(), (2, 0));
+    case.rig.run_for(200);
+    assert_eq!(case.backlog_and_dead(), (1, 1), "the leased one is left");
+    case.rig.nack(case.sub, 1, leased.offset, leased.delivery);
+    let letters = case.rig.dead_letters("t", "s");
+    assert_eq!(letters.len(), 2);
+    assert!(letters.iter().all(|at| at.1.reason == DeadReason::Expired));
 }
 
 #[test]
@@ -128,24 +128,22 @@ fn an_oversized_dead_letter_evicts_nothing() {
 
 #[test]
 fn a_dead_letter_that_still_blocks_its_key_is_redriven_after_a_reader_has_had_it() {
-    for (level, done) in [(Level::First, 0), (Level::Accounting, 1)] {
-        let mut case = blocking(level);
-        let topic = case.dead_topic();
-        case.retain(topic);
-        let alert = case.rig.sub(topic, "alert");
-        case.rig.consumer(alert, 2, 0);
-        case.publish_dead("a");
-        case.publish("a");
-        case.consume_in(alert, 2, 1, None);
-        assert_eq!(case.redrive(RedriveTarget::Subscription).done, done);
-        assert_eq!(case.consume(done, None), [0][..done as usize]);
-    }
+    let mut case = blocking();
+    let topic = case.dead_topic();
+    case.retain(topic);
+    let alert = case.rig.sub(topic, "alert");
+    case.rig.consumer(alert, 2, 0);
+    case.publish_dead("a");
+    case.publish("a");
+    case.consume_in(alert, 2, 1, None);
+    assert_eq!(case.redrive(RedriveTarget::Subscription).done, 1);
+    assert_eq!(case.consume(1, None), [0]);
 }
 
 #[test]
 fn a_topic_that_is_full_behind_a_blocking_dead_letter_can_be_drained() {
     for on_limit in [OnLimit::RefusePublish, OnLimit::Drop] {
-        let mut case = blocking(Level::NEWEST);
+        let mut case = blocking();
         case.publish_dead("a");
         case.publish("aa");
         case.limit(2, on_limit);
@@ -202,28 +200,26 @@ fn an_edited_copy_that_would_evict_a_message_is_refused() {
 
 #[test]
 fn a_deleted_subscription_leaves_no_copy_that_would_evict_a_message_of_another() {
-    for (level, dropped) in [(Level::Outages, 1), (Level::Failures, 0)] {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        let other = subscribe(&mut case.rig, case.topic, "other", SubscriptionRules::new());
-        case.rig.consumer(other, 2, 0);
-        case.limit(2, OnLimit::Drop);
-        case.publish_dead("a");
-        case.consume_in(other, 2, 1, Some(reject()));
-        case.settle_down();
-        case.redrive(RedriveTarget::Subscription);
-        case.rig.apply(&Record::Redrive {
-            topic: case.rig.queue.dead_topic("t", "other").unwrap(),
-            source_topic: "t",
-            subscription: "other",
-            filter: DeadFilter::default(),
-            rate_per_s: None,
-            target: RedriveTarget::Subscription,
-        });
-        case.settle_down();
-        case.publish("b");
-        let subscription = case.sub;
-        case.rig.apply(&Record::SubscriptionDelete { subscription });
-        case.settle_down();
-        assert_eq!(case.rig.view(other).backlog, 2 - dropped);
-    }
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    let other = subscribe(&mut case.rig, case.topic, "other", SubscriptionRules::new());
+    case.rig.consumer(other, 2, 0);
+    case.limit(2, OnLimit::Drop);
+    case.publish_dead("a");
+    case.consume_in(other, 2, 1, Some(reject()));
+    case.settle_down();
+    case.redrive(RedriveTarget::Subscription);
+    case.rig.apply(&Record::Redrive {
+        topic: case.rig.queue.dead_topic("t", "other").unwrap(),
+        source_topic: "t",
+        subscription: "other",
+        filter: DeadFilter::default(),
+        rate_per_s: None,
+        target: RedriveTarget::Subscription,
+    });
+    case.settle_down();
+    case.publish("b");
+    let subscription = case.sub;
+    case.rig.apply(&Record::SubscriptionDelete { subscription });
+    case.settle_down();
+    assert_eq!(case.rig.view(other).backlog, 2);
 }

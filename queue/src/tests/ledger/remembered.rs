@@ -87,22 +87,19 @@ fn a_history_keeps_a_finished_message_for_its_time_and_outside_the_topic() {
 
 #[test]
 fn a_retention_counts_from_the_finish_of_a_late_or_redriven_message() {
-    for (level, stories) in [(Level::Accounting, ["not_retained"; 2]), (Level::Causes, [ACKED; 2])]
-    {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        case.retain(case.topic);
-        case.publish_dead("a");
-        case.publish("b");
-        case.pass(3 * HOUR_MS);
-        case.redrive(RedriveTarget::Subscription);
-        case.consume(2, None);
-        case.pass(HOUR_MS - 1_000);
-        assert_eq!([case.story(0), case.story(1)], stories);
-        assert_eq!(case.keeps_body(0), level == Level::Causes);
-        case.pass(2_000);
-        assert_eq!((case.story(1), case.runs()), ("not_retained".into(), 0));
-        assert!(!case.keeps_body(0) && !case.keeps_body(1));
-    }
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    case.retain(case.topic);
+    case.publish_dead("a");
+    case.publish("b");
+    case.pass(3 * HOUR_MS);
+    case.redrive(RedriveTarget::Subscription);
+    case.consume(2, None);
+    case.pass(HOUR_MS - 1_000);
+    assert_eq!([case.story(0), case.story(1)], [ACKED; 2]);
+    assert!(case.keeps_body(0));
+    case.pass(2_000);
+    assert_eq!((case.story(1), case.runs()), ("not_retained".into(), 0));
+    assert!(!case.keeps_body(0) && !case.keeps_body(1));
 }
 
 #[test]
@@ -334,42 +331,29 @@ fn a_dead_letter_that_is_read_late_has_a_history() {
 }
 
 #[test]
-fn the_rule_is_kept_out_of_the_log_until_the_level_is_raised() {
-    let rules = |ms| TopicRules::new().history_ms(ms);
-    let old = Rig::at(Level::Accounting);
-    let new = Rig::new();
-    assert!(old.queue.loggable_topic_rules(rules(1)).is_err());
-    let without = old.queue.loggable_topic_rules(rules(0));
-    assert_eq!(without, Ok(TopicRules::new()));
-    assert_eq!(new.queue.loggable_topic_rules(rules(1)), Ok(rules(1)));
-}
-
-#[test]
 fn a_message_keeps_its_own_attempts_for_as_long_as_it_can_run_again() {
-    for (level, expected) in [(Level::Causes, 16), (Level::Tasks, 3)] {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        case.set_history(HOUR_MS);
-        case.send(Message { max_attempts: 3, ttl_ms: 1_000, ..Message::new("x") });
-        case.consume(1, None);
-        case.pass(2_000);
-        let run_again = |case: &mut Case| {
-            let all = Collection::Subscription(case.sub);
-            let results = case.rig.edit(&all, Change::RunAgain, &[0]);
-            assert_eq!(results, [EditResult::Changed]);
-            let explanation = case.rig.queue.explain(case.sub, Offset(0), case.rig.now);
-            assert_eq!(explanation.unwrap().max_attempts, expected);
-        };
-        run_again(&mut case);
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    case.set_history(HOUR_MS);
+    case.send(Message { max_attempts: 3, ttl_ms: 1_000, ..Message::new("x") });
+    case.consume(1, None);
+    case.pass(2_000);
+    let run_again = |case: &mut Case| {
+        let all = Collection::Subscription(case.sub);
+        let results = case.rig.edit(&all, Change::RunAgain, &[0]);
+        assert_eq!(results, [EditResult::Changed]);
+        let explanation = case.rig.queue.explain(case.sub, Offset(0), case.rig.now);
+        assert_eq!(explanation.unwrap().max_attempts, 3);
+    };
+    run_again(&mut case);
 
-        // Its dead letter outlasts the history, which remembers it anew after the redrive.
-        case.consume(1, Some(reject()));
-        case.pass(3 * HOUR_MS);
-        assert!(case.rig.queue.topics[&case.topic].overrides.is_empty());
-        case.redrive(RedriveTarget::Subscription);
-        case.consume(1, None);
-        run_again(&mut case);
-        case.consume(1, None);
-        case.pass(3 * HOUR_MS);
-        assert!(case.rig.queue.topics[&case.topic].overrides.is_empty());
-    }
+    // Its dead letter outlasts the history, which remembers it anew after the redrive.
+    case.consume(1, Some(reject()));
+    case.pass(3 * HOUR_MS);
+    assert!(case.rig.queue.topics[&case.topic].overrides.is_empty());
+    case.redrive(RedriveTarget::Subscription);
+    case.consume(1, None);
+    run_again(&mut case);
+    case.consume(1, None);
+    case.pass(3 * HOUR_MS);
+    assert!(case.rig.queue.topics[&case.topic].overrides.is_empty());
 }

@@ -25,23 +25,20 @@ impl Case {
 
 #[test]
 fn the_filter_of_another_subscription_does_not_count_a_resent_copy() {
-    for (level, filtered) in [(Level::Causes, 2), (Level::Tasks, 1)] {
-        let mut case = Case::with(level, SubscriptionRules::new());
-        case.set_history(HOUR_MS);
-        let other = subscribe(&mut case.rig, case.topic, "other", only_key("b"));
-        case.publish_dead("a");
-        case.resend();
-        assert_eq!(case.consume(1, None), [1]);
-        let expected = format!("{filtered} = 0 unfinished + {filtered} filtered");
-        assert_eq!(ledger_of(&case.rig, other), expected);
-        assert_eq!(case.rig.queue.unmatched(other), filtered);
-        let copy = case.rig.queue.explain(other, Offset(1), case.rig.now);
-        assert_eq!(copy.unwrap().earlier.len() as u64, filtered - 1);
+    let mut case = Case::with(Level::NEWEST, SubscriptionRules::new());
+    case.set_history(HOUR_MS);
+    let other = subscribe(&mut case.rig, case.topic, "other", only_key("b"));
+    case.publish_dead("a");
+    case.resend();
+    assert_eq!(case.consume(1, None), [1]);
+    assert_eq!(ledger_of(&case.rig, other), "1 = 0 unfinished + 1 filtered");
+    assert_eq!(case.rig.queue.unmatched(other), 1);
+    let copy = case.rig.queue.explain(other, Offset(1), case.rig.now);
+    assert!(copy.unwrap().earlier.is_empty());
 
-        case.publish("b");
-        case.rig.consumer(other, 2, 0);
-        assert_eq!(case.consume_in(other, 2, 1, None), [2]);
-    }
+    case.publish("b");
+    case.rig.consumer(other, 2, 0);
+    assert_eq!(case.consume_in(other, 2, 1, None), [2]);
 }
 
 #[test]

@@ -9,8 +9,8 @@ use crate::{BulkActionPlan, BulkActionRate, EditRecord, SpentSearch};
 
 impl Case {
     /// Returns a case whose message 0 is due in a month, and whose message 1 is ready.
-    fn behind_reminder(level: Level, history_ms: u64) -> Self {
-        let mut case = Self::with(level, SubscriptionRules::new());
+    fn behind_reminder(history_ms: u64) -> Self {
+        let mut case = Self::with(Level::NEWEST, SubscriptionRules::new());
         case.set_history(history_ms);
         case.send(Message { delay_ms: 30 * 24 * HOUR_MS, ..Message::new("reminder") });
         case.publish("a");
@@ -57,24 +57,17 @@ impl Case {
 }
 
 #[test]
-fn a_removed_message_is_gone_at_once_from_the_level_on() {
-    for (level, is_gone) in [(Level::Tasks, false), (Level::Outages, true)] {
-        let mut case = Case::behind_reminder(level, HOUR_MS);
-        case.consume(1, None);
-        case.remove_acked(case.sub);
-        assert_eq!((case.is_hidden(), !case.is_replayed()), (is_gone, is_gone));
-    }
+fn a_removed_message_is_gone_at_once() {
+    let mut case = Case::behind_reminder(HOUR_MS);
+    case.consume(1, None);
+    case.remove_acked(case.sub);
+    assert!(case.is_hidden() && !case.is_replayed());
 }
 
 #[test]
 fn a_message_is_gone_when_its_history_ends_but_stays_in_a_topic_without_one() {
-    let cases = [
-        (Level::Outages, HOUR_MS, true),
-        (Level::Outages, 0, false),
-        (Level::Tasks, HOUR_MS, false),
-    ];
-    for (level, history_ms, is_gone) in cases {
-        let mut case = Case::behind_reminder(level, history_ms);
+    for (history_ms, is_gone) in [(HOUR_MS, true), (0, false)] {
+        let mut case = Case::behind_reminder(history_ms);
         case.consume(1, None);
         case.pass(HOUR_MS - 1_000);
         assert!(!case.is_hidden());
@@ -106,7 +99,7 @@ fn the_error_that_has_opened_a_breaker_goes_once_that_has_closed() {
 
 #[test]
 fn a_retention_keeps_a_removed_message_until_it_ends() {
-    let mut case = Case::behind_reminder(Level::NEWEST, 1_000);
+    let mut case = Case::behind_reminder(1_000);
     case.retain(case.topic);
     case.consume(1, None);
     case.remove_acked(case.sub);
@@ -118,7 +111,7 @@ fn a_retention_keeps_a_removed_message_until_it_ends() {
 
 #[test]
 fn a_dead_letter_keeps_its_message_until_it_is_purged() {
-    let mut case = Case::behind_reminder(Level::NEWEST, HOUR_MS);
+    let mut case = Case::behind_reminder(HOUR_MS);
     case.consume(1, Some(reject()));
     case.pass(2 * HOUR_MS);
     assert!(!case.is_hidden());
@@ -131,7 +124,7 @@ fn a_dead_letter_keeps_its_message_until_it_is_purged() {
 #[test]
 fn another_subscription_keeps_a_message_until_it_removes_it_too_or_is_deleted() {
     for is_deleted in [false, true] {
-        let mut case = Case::behind_reminder(Level::NEWEST, HOUR_MS);
+        let mut case = Case::behind_reminder(HOUR_MS);
         let other = subscribe(&mut case.rig, case.topic, "other", SubscriptionRules::new());
         case.consume(1, None);
         if is_deleted {
@@ -154,7 +147,7 @@ fn another_subscription_keeps_a_message_until_it_removes_it_too_or_is_deleted() 
 #[test]
 fn a_message_is_gone_when_the_last_subscription_passes_it_without_remembering_it() {
     for cause in [Cause::NotAddressed, Cause::Dropped, Cause::Purged] {
-        let mut case = Case::behind_reminder(Level::NEWEST, HOUR_MS);
+        let mut case = Case::behind_reminder(HOUR_MS);
         let other = subscribe(&mut case.rig, case.topic, "other", SubscriptionRules::new());
         case.consume(1, None);
         case.pass(2 * HOUR_MS);
@@ -170,7 +163,7 @@ fn a_message_is_gone_when_the_last_subscription_passes_it_without_remembering_it
 #[test]
 fn a_copy_and_its_earlier_forms_go_when_it_is_removed_or_its_history_ends() {
     for is_removed in [false, true] {
-        let mut case = Case::behind_reminder(Level::NEWEST, HOUR_MS);
+        let mut case = Case::behind_reminder(HOUR_MS);
         for _ in 0..2 {
             case.consume(1, Some(reject()));
             case.redrive(RedriveTarget::Topic);
@@ -190,7 +183,7 @@ fn a_copy_and_its_earlier_forms_go_when_it_is_removed_or_its_history_ends() {
 
 #[test]
 fn a_copy_that_has_died_outlasts_its_history_and_can_be_redriven() {
-    let mut case = Case::behind_reminder(Level::NEWEST, HOUR_MS);
+    let mut case = Case::behind_reminder(HOUR_MS);
     case.consume(1, Some(reject()));
     case.redrive(RedriveTarget::Topic);
     case.consume(1, Some(reject()));
@@ -207,7 +200,7 @@ fn a_copy_that_has_died_outlasts_its_history_and_can_be_redriven() {
 
 #[test]
 fn one_pass_reclaims_a_copy_and_its_body_in_a_topic_without_a_history() {
-    let mut case = Case::behind_reminder(Level::NEWEST, 0);
+    let mut case = Case::behind_reminder(0);
     case.consume(1, Some(reject()));
     case.redrive(RedriveTarget::Topic);
     case.consume(1, None);

@@ -13,7 +13,7 @@ use millpond_protocol::{LogIndex, Timestamp};
 use serde::Deserialize;
 
 use super::{Logged, Rig};
-use crate::{Level, Options, Record, RecordId};
+use crate::{Level, Options, Record, RecordId, kind};
 
 const FILES: [(Level, &[u8]); 6] = [
     (Level::First, include_bytes!("level-1.zst")),
@@ -60,6 +60,53 @@ fn the_logs_of_old_levels_replay_to_the_same_outcomes_and_snapshots() {
             replay(level, &log);
         }
     }
+}
+
+#[test]
+fn a_state_of_an_old_level_can_be_viewed_and_is_served_after_the_raise() {
+    for (level, file) in FILES {
+        let file = zstd::decode_all(file).unwrap();
+        for log in logs(&file).iter().filter(|log| !log.is_large) {
+            let mut rig = replay(level, log);
+            let before = unfinished_and_dead(&rig);
+            rig.apply(&Record::Level(Level::NEWEST.number()));
+            assert_eq!(unfinished_and_dead(&rig), before, "`{}` at {level:?}", log.name);
+            rig.apply(&Record::Start { recovery_epoch: 9 });
+            // The rig checks the invariants after each record that dispatch proposes.
+            rig.run_for(60_000);
+        }
+    }
+}
+
+impl Rig {
+    /// Replays the first golden log of this name, up to the record that raises its level, if it has one.
+    pub(super) fn before_raise(level: Level, name: &str) -> Self {
+        let (_, file) = FILES.into_iter().find(|(first, _)| *first == level).unwrap();
+        let file = zstd::decode_all(file).unwrap();
+        let mut log = logs(&file).into_iter().find(|log| log.name == name).unwrap();
+        if let Some(raise) = log.records.iter().position(|record| record.kind == kind::RuleLevel) {
+            log.records.truncate(raise);
+        }
+        let mut rig = replay(level, &log);
+        let producers = rig.queue.producers.iter();
+        rig.producers = producers.map(|(key, it)| (it.topic, (key, it.last.0))).collect();
+        rig
+    }
+}
+
+/// Returns each subscription's counts, and calls the other views that a follower may need on the way.
+fn unfinished_and_dead(rig: &Rig) -> Vec<(u64, u64)> {
+    let queue = &rig.queue;
+    for topic in queue.topics.keys().copied() {
+        assert!(queue.topic_view(topic).is_some());
+        assert!(queue.delayed_count(topic, rig.now) <= queue.topics[&topic].next);
+    }
+    let counts = |id| {
+        assert!(queue.activity(id, rig.now).is_some());
+        let view = rig.view(id);
+        (view.backlog, view.dead)
+    };
+    queue.subscriptions.keys().copied().map(counts).collect()
 }
 
 fn logs(mut file: &[u8]) -> Vec<GoldenLog<'_>> {

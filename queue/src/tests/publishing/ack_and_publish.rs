@@ -366,25 +366,23 @@ fn a_chain_waits_at_the_bound_for_a_subscription_that_lags() {
 }
 
 #[test]
-fn only_acks_take_their_topic_to_twice_its_limit_at_every_level() {
-    for level in [Level::First, Level::NEWEST] {
-        let mut rig = Rig::at(level);
-        let config = TopicConfig { max_messages: Some(4), ..TopicConfig::default() };
-        let topic = rig.topic_with("t", config);
-        let sub = rig.sub(topic, "s");
-        rig.publish(topic, 4);
-        rig.consumer(sub, 1, 100);
-        for offset in 0..4 {
-            rig.run();
-            let result = rig.ack_and_publish(sub, offset, &[topic]);
-            assert_eq!(result, done(4 + 2 * offset, false));
-        }
+fn only_acks_take_their_topic_to_twice_its_limit() {
+    let mut rig = Rig::new();
+    let config = TopicConfig { max_messages: Some(4), ..TopicConfig::default() };
+    let topic = rig.topic_with("t", config);
+    let sub = rig.sub(topic, "s");
+    rig.publish(topic, 4);
+    rig.consumer(sub, 1, 100);
+    for offset in 0..4 {
         rig.run();
-        let refused = rig.ack_and_publish(sub, 4, &[topic]);
-        assert_eq!(refused, Err(ErrorCode::LimitReached));
-        rig.ack(sub, 1, 5, 1);
-        let plain = rig.try_publish(topic, &[Message::new("x")]);
-        assert_eq!(code(&plain), Some(ErrorCode::BacklogLimit));
-        assert_eq!(rig.ack_and_publish(sub, 4, &[topic]), done(12, false));
+        let result = rig.ack_and_publish(sub, offset, &[topic]);
+        assert_eq!(result, done(4 + 2 * offset, false));
     }
+    rig.run();
+    let refused = rig.ack_and_publish(sub, 4, &[topic]);
+    assert_eq!(refused, Err(ErrorCode::LimitReached));
+    rig.ack(sub, 1, 5, 1);
+    let plain = rig.try_publish(topic, &[Message::new("x")]);
+    assert_eq!(code(&plain), Some(ErrorCode::BacklogLimit));
+    assert_eq!(rig.ack_and_publish(sub, 4, &[topic]), done(12, false));
 }

@@ -242,29 +242,25 @@ fn a_key_finds_its_message_after_the_window_until_the_history_ends() {
 
 #[test]
 fn a_key_finds_a_waiting_or_dead_message_in_any_topic_and_is_free_after_the_window() {
-    for (level, expected) in
-        [(Level::Causes, [None; 3]), (Level::Tasks, [None, Some(Offset(1)), Some(Offset(2))])]
-    {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        rig.append_keyed(topic, &keyed("abc"));
-        rig.consumer(sub, 1, 2);
-        assert_eq!(rig.offsets(), [0, 1]);
-        rig.ack(sub, 1, 0, 1);
-        rig.settle(sub, 1, 1, 1, reject());
-        rig.end(1);
-        let found = |rig: &Rig| [b"a", b"b", b"c"].map(|key| rig.queue.last_with_key(topic, key));
-        rig.run_for(30 * HOUR_MS);
-        assert_eq!(found(&rig), expected);
-        assert_eq!(acks(&rig.append_keyed(topic, &keyed("c"))), [(3, Appended)]);
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.append_keyed(topic, &keyed("abc"));
+    rig.consumer(sub, 1, 2);
+    assert_eq!(rig.offsets(), [0, 1]);
+    rig.ack(sub, 1, 0, 1);
+    rig.settle(sub, 1, 1, 1, reject());
+    rig.end(1);
+    let found = |rig: &Rig| [b"a", b"b", b"c"].map(|key| rig.queue.last_with_key(topic, key));
+    rig.run_for(30 * HOUR_MS);
+    assert_eq!(found(&rig), [None, Some(Offset(1)), Some(Offset(2))]);
+    assert_eq!(acks(&rig.append_keyed(topic, &keyed("c"))), [(3, Appended)]);
 
-        let dead = rig.queue.dead_topic("t", "s").unwrap();
-        rig.apply(&Record::TopicPurge { topic });
-        rig.apply(&Record::TopicPurge { topic: dead });
-        rig.run_for(3 * HOUR_MS);
-        assert_eq!(rig.queue.claim_count(), 0);
-    }
+    let dead = rig.queue.dead_topic("t", "s").unwrap();
+    rig.apply(&Record::TopicPurge { topic });
+    rig.apply(&Record::TopicPurge { topic: dead });
+    rig.run_for(3 * HOUR_MS);
+    assert_eq!(rig.queue.claim_count(), 0);
 }
 
 /// Returns a key as the libraries generate it at this time, or else a random one of the same form.
@@ -281,7 +277,7 @@ fn a_generated_key_that_was_claimed_before_the_upgrade_stays_claimed() {
     let topic = rig.topic("t");
     let messages = [0, 1].map(|nth| Message::new("x").with_idempotency_key(uuid(Some(5), nth)));
     rig.append_keyed(topic, &messages[..1]);
-    rig.apply(&Record::Level(Level::Causes.number()));
+    rig.apply(&Record::Level(Level::NEWEST.number()));
     let outcome = rig.append_keyed(topic, &messages);
     assert_eq!(acks(&outcome), [(0, Repeat), (1, Appended)]);
     rig.wait(HOUR_MS - 1_000);

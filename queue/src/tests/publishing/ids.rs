@@ -147,10 +147,6 @@ fn an_entry_keeps_its_identity_through_a_crash_loop_and_has_another_in_a_copy() 
     assert_eq!(copy.queue.identity_at(shared), Some(Identity(1)));
     assert!(matches!(copy.queue.identity_at(later), Some(Identity(1_002..))));
     assert_eq!(copy.queue.identity_at(last_entry(&copy)), copy.queue.identity());
-
-    let mut old = Rig::at(Level::Tasks);
-    old.start_as(1);
-    assert_eq!(old.queue.identity_at(last_entry(&old)), None);
 }
 
 #[test]

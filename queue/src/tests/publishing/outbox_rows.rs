@@ -34,16 +34,6 @@ fn a_row_is_a_repeat_at_any_age_but_a_new_row_may_reuse_its_key() {
 }
 
 #[test]
-fn only_the_window_counts_below_level_7() {
-    let mut rig = Rig::at(Level::Failures);
-    let topic = rig.topic("t");
-    for offset in 0..2 {
-        assert_eq!(relay(&mut rig, topic, &[row(0, "1", "k")]), [(offset, Appended)]);
-        rig.wait(YEAR_MS);
-    }
-}
-
-#[test]
 fn a_busy_table_forgets_only_its_own_oldest_rows() {
     let mut rig = Rig::large();
     let topic = rig.topic("t");

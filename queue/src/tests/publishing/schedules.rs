@@ -108,8 +108,6 @@ fn what_was_declared_is_in_the_snapshot_and_goes_with_its_object() {
     rig.apply(&Record::TopicDelete { topic });
     rig.apply(&Record::Declared(Box::new(declare(&objects[1]))));
     assert_eq!(count(&rig), (0, 0));
-    let old = Rig::at(Level::Accounting);
-    assert!(old.queue.check_declared(&declare(&objects[1])).is_err());
 }
 
 #[test]
@@ -132,10 +130,8 @@ fn a_slot_overlaps_until_every_subscription_has_finished_the_last_message() {
 #[test]
 fn a_slot_overlaps_any_unfinished_message_of_its_schedule() {
     // One slot and two runs by hand, of which one is still running.
-    for (level, running) in
-        [(Level::NEWEST, 0), (Level::NEWEST, 1), (Level::NEWEST, 2), (Level::First, 0)]
-    {
-        let mut rig = Rig::at(level);
+    for running in 0..3 {
+        let mut rig = Rig::new();
         let topic = rig.topic("t");
         let sub = rig.sub(topic, "a");
         rig.schedule("s", topic, each_second().overlap(Overlap::Skip)).unwrap();
@@ -148,9 +144,7 @@ fn a_slot_overlaps_any_unfinished_message_of_its_schedule() {
             rig.ack(sub, 1, offset, 1);
         }
         rig.restart_from_snapshot();
-        // The first level remembers only the last message.
-        let skips = u64::from(level > Level::First);
-        assert_eq!(rig.tick().dropped_overlap, skips);
+        assert_eq!(rig.tick().dropped_overlap, 1);
         rig.ack(sub, 1, running, 1);
         assert_eq!(rig.tick().fired, 2);
     }
@@ -374,6 +368,7 @@ fn a_job_from_before_level_4_has_an_outcome_only_while_the_history_has_it() {
         rig.consumer(sub, 1, 1);
         rig.run();
         rig.ack(sub, 1, 0, 1);
+        rig.apply(&Record::Level(Level::NEWEST.number()));
         assert_eq!(rig.last_job(), (state, None));
     }
 }

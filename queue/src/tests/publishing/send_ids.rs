@@ -25,32 +25,28 @@ fn finish(rig: &mut Rig, sub: SubscriptionId, offset: u64) {
 
 #[test]
 fn only_another_send_of_a_key_is_reported_as_a_repeat() {
-    for (level, resent) in [(Level::Outages, Repeat), (Level::NEWEST, Appended)] {
-        let mut rig = Rig::at(level);
-        let (topic, sub) = consumed(&mut rig);
-        let message = Message::new("x").with_idempotency_key("k");
-        assert_eq!(send(&mut rig, topic, &message, "a"), (0, Appended));
-        rig.restart_from_snapshot();
-        assert_eq!(send(&mut rig, topic, &message, "a"), (0, resent));
-        for _ in 0..2 {
-            assert_eq!(send(&mut rig, topic, &message, "b"), (0, Repeat));
-        }
-        assert_eq!(rig.view(sub).backlog, 1);
+    let mut rig = Rig::new();
+    let (topic, sub) = consumed(&mut rig);
+    let message = Message::new("x").with_idempotency_key("k");
+    assert_eq!(send(&mut rig, topic, &message, "a"), (0, Appended));
+    rig.restart_from_snapshot();
+    assert_eq!(send(&mut rig, topic, &message, "a"), (0, Appended));
+    for _ in 0..2 {
+        assert_eq!(send(&mut rig, topic, &message, "b"), (0, Repeat));
     }
+    assert_eq!(rig.view(sub).backlog, 1);
 }
 
 #[test]
 fn a_repeated_request_does_not_store_a_finished_unique_job_again() {
-    for (level, offset) in [(Level::Outages, 2), (Level::NEWEST, 0)] {
-        let mut rig = Rig::at(level);
-        let (topic, sub) = consumed(&mut rig);
-        let job = Message::new("x").with_unique_key("k");
-        for (offset, id) in [(0, "a"), (1, "b")] {
-            assert_eq!(send(&mut rig, topic, &job, id), (offset, Appended));
-            finish(&mut rig, sub, offset);
-        }
-        assert_eq!(send(&mut rig, topic, &job, "a"), (offset, Appended));
+    let mut rig = Rig::new();
+    let (topic, sub) = consumed(&mut rig);
+    let job = Message::new("x").with_unique_key("k");
+    for (offset, id) in [(0, "a"), (1, "b")] {
+        assert_eq!(send(&mut rig, topic, &job, id), (offset, Appended));
+        finish(&mut rig, sub, offset);
     }
+    assert_eq!(send(&mut rig, topic, &job, "a"), (0, Appended));
 }
 
 #[test]

@@ -65,15 +65,13 @@ fn a_lease_lasts_for_as_long_as_its_ack_is_refused() {
 #[test]
 fn the_release_after_a_refused_ack_is_not_counted_and_keeps_its_delay() {
     for holder in [SessionId(1), NATIVE] {
-        for (level, scheduled) in [(Level::Outages, 0), (Level::NEWEST, 1)] {
-            let mut rig = Rig::at(level);
-            let sub = strict(&mut rig);
-            start(&mut rig, sub, holder);
-            refuse(&mut rig, sub, holder);
-            release_for_a_second(&mut rig, sub, holder, 1);
-            let view = rig.view(sub);
-            assert_eq!((view.scheduled, view.dead), (scheduled, 1 - scheduled));
-        }
+        let mut rig = Rig::new();
+        let sub = strict(&mut rig);
+        start(&mut rig, sub, holder);
+        refuse(&mut rig, sub, holder);
+        release_for_a_second(&mut rig, sub, holder, 1);
+        let view = rig.view(sub);
+        assert_eq!((view.scheduled, view.dead), (1, 0));
     }
 }
 

@@ -6,8 +6,8 @@ use super::*;
 use crate::{Change, Collection};
 
 /// Returns a topic with two delayed messages, of which a consumer holds the second.
-fn with_one_run_early(level: Level) -> (Rig, TopicId, SubscriptionId) {
-    let mut rig = Rig::at(level);
+fn with_one_run_early() -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
     rig.publish_delayed(topic, 2);
@@ -19,18 +19,14 @@ fn with_one_run_early(level: Level) -> (Rig, TopicId, SubscriptionId) {
 
 #[test]
 fn a_delayed_message_that_has_run_is_not_listed_counted_or_cancelled() {
-    for (level, result) in
-        [(Level::Accounting, EditResult::Changed), (Level::NEWEST, EditResult::Finished)]
-    {
-        let (mut rig, topic, sub) = with_one_run_early(level);
-        let delayed = Collection::Delayed(topic);
-        let both = [(0, PendingState::Delayed), (1, PendingState::Leased)];
-        assert_eq!(rig.listed(&delayed, Selection::all()), both);
-        rig.ack(sub, 1, 1, 1);
-        assert_eq!(rig.listed(&delayed, Selection::all()), both[..1]);
-        assert_eq!(rig.queue.delayed_count(topic, rig.now), 1);
-        assert_eq!(rig.edit(&delayed, Change::Cancel, &[1]), [result]);
-    }
+    let (mut rig, topic, sub) = with_one_run_early();
+    let delayed = Collection::Delayed(topic);
+    let both = [(0, PendingState::Delayed), (1, PendingState::Leased)];
+    assert_eq!(rig.listed(&delayed, Selection::all()), both);
+    rig.ack(sub, 1, 1, 1);
+    assert_eq!(rig.listed(&delayed, Selection::all()), both[..1]);
+    assert_eq!(rig.queue.delayed_count(topic, rig.now), 1);
+    assert_eq!(rig.edit(&delayed, Change::Cancel, &[1]), [EditResult::Finished]);
 }
 
 #[test]
@@ -48,7 +44,7 @@ fn a_delay_that_is_over_is_not_counted_although_no_record_has_ended_it() {
 
 #[test]
 fn a_delayed_message_can_be_cancelled_while_another_subscription_waits_for_it() {
-    let (mut rig, topic, sub) = with_one_run_early(Level::NEWEST);
+    let (mut rig, topic, sub) = with_one_run_early();
     rig.sub(topic, "other");
     rig.ack(sub, 1, 1, 1);
     assert_eq!(rig.queue.delayed_count(topic, rig.now), 2);
@@ -76,28 +72,24 @@ fn dead_letters_that_are_handled_out_of_order_leave_the_list_at_once() {
 
 #[test]
 fn a_topic_takes_dead_letters_although_its_reader_was_created_first() {
-    for (level, refusal) in
-        [(Level::Accounting, Some(ErrorCode::DeadLetterCycle)), (Level::NEWEST, None)]
-    {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let failed = rig.topic("failed");
-        let reader = rig.sub(failed, "alert");
-        let outcome = rig.apply(&Record::SubscriptionCreate {
-            topic,
-            name: "s",
-            config: SubscriptionConfig { dead_letter: Some("failed".into()), ..plain() },
-            start: StartPosition::Earliest,
-        });
-        assert_eq!(code(&outcome), refusal);
-        // A dead letter that fails in the reader must stay where its source can redrive it.
-        assert_eq!(rig.view(reader).dead_letter.is_empty(), refusal.is_none());
-    }
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let failed = rig.topic("failed");
+    let reader = rig.sub(failed, "alert");
+    let outcome = rig.apply(&Record::SubscriptionCreate {
+        topic,
+        name: "s",
+        config: SubscriptionConfig { dead_letter: Some("failed".into()), ..plain() },
+        start: StartPosition::Earliest,
+    });
+    assert_eq!(code(&outcome), None);
+    // A dead letter that fails in the reader must stay where its source can redrive it.
+    assert!(rig.view(reader).dead_letter.is_empty());
 }
 
 #[test]
 fn a_delayed_message_that_has_run_stays_finished_without_its_subscription() {
-    let (mut rig, topic, subscription) = with_one_run_early(Level::NEWEST);
+    let (mut rig, topic, subscription) = with_one_run_early();
     rig.ack(subscription, 1, 1, 1);
     rig.apply(&Record::SubscriptionDelete { subscription });
     assert_eq!(rig.queue.delayed_count(topic, rig.now), 1);

@@ -84,8 +84,8 @@ fn a_seek_can_both_skip_and_replay_and_counts_no_dead_letter() {
 }
 
 #[test]
-fn at_level_2_a_seek_counts_a_redriven_message_below_the_floor_as_skipped() {
-    let mut rig = Rig::at(Level::Accounting);
+fn a_purge_counts_a_redriven_message_below_the_floor_and_a_seek_keeps_it() {
+    let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.partly_finished(topic);
     rig.ack(sub, 1, 2, 1);
@@ -100,8 +100,8 @@ fn at_level_2_a_seek_counts_a_redriven_message_below_the_floor_as_skipped() {
     let purge = rig.queue.impact(&Record::TopicPurge { topic }, rig.now);
     assert_eq!((purge.removed, purge.dropped), (6, 6));
     let seek = rig.counted_seek(sub, 6);
-    assert_eq!((seek.dropped, seek.replayed), (2, 0));
-    assert_eq!(rig.view(sub).backlog, 4);
+    assert_eq!((seek.dropped, seek.replayed), (1, 0));
+    assert_eq!(rig.view(sub).backlog, 5);
 }
 
 #[test]
@@ -329,19 +329,17 @@ fn counts_say_when_a_filter_has_yet_to_test_their_messages() {
 }
 
 #[test]
-fn only_at_the_first_level_does_a_new_filter_put_the_backlog_at_risk() {
-    for (level, is_at_risk) in [(crate::Level::First, true), (crate::Level::NEWEST, false)] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        rig.publish(topic, 10);
-        let rules = SubscriptionRules::new().filter(Filter::new(["region=eu"]).unwrap());
-        let impact = rig.counted(&update(sub, SubscriptionPatch::default(), rules));
-        assert_eq!((impact.dropped, impact.depends_on_filter), (0, is_at_risk));
-        rig.run_for(2 * HOUR);
-        let impact = rig.counted_update(topic, ttl(HOUR));
-        assert_eq!((impact.dead_lettered, impact.depends_on_filter), (10, is_at_risk));
-    }
+fn a_new_filter_does_not_put_the_backlog_at_risk() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish(topic, 10);
+    let rules = SubscriptionRules::new().filter(Filter::new(["region=eu"]).unwrap());
+    let impact = rig.counted(&update(sub, SubscriptionPatch::default(), rules));
+    assert_eq!((impact.dropped, impact.depends_on_filter), (0, false));
+    rig.run_for(2 * HOUR);
+    let impact = rig.counted_update(topic, ttl(HOUR));
+    assert_eq!((impact.dead_lettered, impact.depends_on_filter), (10, false));
 }
 
 #[test]

@@ -208,20 +208,18 @@ fn a_message_counts_as_ready_from_the_moment_its_visibility_timeout_ends() {
 
 #[test]
 fn a_message_is_ready_since_its_due_time_also_after_a_restart() {
-    for (level, age) in [(Level::NEWEST, HOUR), (Level::Causes, 25 * HOUR)] {
-        let mut rig = Rig::at(level);
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        rig.publish_messages(topic, &[delayed(24 * HOUR)]);
-        let due = rig.now.plus_ms(24 * HOUR);
-        assert_eq!(rig.queue.topics[&topic].ready_since(0), Some(due));
-        rig.wait(25 * HOUR);
-        assert_eq!(rig.view(sub).oldest_ready_ms, Some(HOUR));
-        // Any record ends the delay.
-        rig.publish(topic, 1);
-        rig.restart_from_snapshot();
-        assert_eq!(rig.view(sub).oldest_ready_ms, Some(age));
-    }
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish_messages(topic, &[delayed(24 * HOUR)]);
+    let due = rig.now.plus_ms(24 * HOUR);
+    assert_eq!(rig.queue.topics[&topic].ready_since(0), Some(due));
+    rig.wait(25 * HOUR);
+    assert_eq!(rig.view(sub).oldest_ready_ms, Some(HOUR));
+    // Any record ends the delay.
+    rig.publish(topic, 1);
+    rig.restart_from_snapshot();
+    assert_eq!(rig.view(sub).oldest_ready_ms, Some(HOUR));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Sessions and their leases: renewal, resume, loss and timeouts.
 
-mod isolation;
 mod suspects;
 mod unstarted;
 
@@ -512,24 +511,6 @@ fn a_start_report_for_another_sessions_lease_is_ignored() {
         rig.queue.renew(SessionId(2), rig.now);
     }
     assert_eq!(rig.queue.counters().leases_lost.get(&LostReason::HoldMax), Some(&7));
-}
-
-#[test]
-fn a_suspect_stays_isolated_across_a_restart() {
-    let mut rig = Rig::at(Level::Accounting);
-    let sub = deliver(&mut rig, 2);
-    rig.report_started(1, 2);
-    rig.queue.detach(SessionId(1), rig.now);
-    rig.run_for(10_100);
-    rig.publish(rig.queue.topic_id("t").unwrap(), 3);
-    rig.consumer(sub, 2, 100);
-    assert_eq!(rig.offsets(), [0]);
-    rig.apply(&Record::Start { recovery_epoch: 2 });
-    rig.queue.attach(SessionId(2), 102, rig.now).unwrap();
-    rig.report_started(2, 0);
-    assert_eq!(rig.offsets(), [] as [u64; 0]);
-    rig.ack(sub, 2, 0, 2);
-    assert_eq!(rig.offsets(), [1]);
 }
 
 #[test]

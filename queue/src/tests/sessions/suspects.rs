@@ -53,6 +53,78 @@ fn suspects_need_two_losses_and_run_one_at_a_time_beside_other_messages() {
     assert_eq!(blame, [(1, true), (0, false), (0, false)]);
 }
 
+/// Returns a subscription without sessions, whose two messages are suspects.
+fn two_suspects(rig: &mut Rig) -> SubscriptionId {
+    let sub = deliver(rig, 2);
+    crash(rig, 1, 2);
+    rig.consumer(sub, 2, 2);
+    assert_eq!(rig.offsets(), [0, 1]);
+    crash(rig, 2, 2);
+    sub
+}
+
+#[test]
+fn a_suspect_released_before_it_started_stays_a_suspect() {
+    let mut rig = Rig::new();
+    let sub = two_suspects(&mut rig);
+    rig.consumer(sub, 3, 100);
+    assert_eq!(rig.offsets(), [0]);
+    rig.queue.detach(SessionId(3), rig.now);
+    rig.queue.attach(SessionId(3), 103, rig.now).unwrap();
+    rig.report_started(3, 0);
+    rig.settle(sub, 3, 0, 3, release());
+    assert_eq!(rig.offsets().len(), 1, "one at a time");
+    assert!(retry(&rig, sub, 0).suspect);
+}
+
+#[test]
+fn a_session_gets_no_second_suspect_after_a_restart() {
+    let mut rig = Rig::new();
+    let sub = two_suspects(&mut rig);
+    rig.consumer(sub, 3, 100);
+    assert_eq!(rig.offsets(), [0]);
+    rig.restart_from_snapshot();
+    rig.queue.attach(SessionId(3), 103, rig.now).unwrap();
+    rig.report_started(3, 0);
+    assert_eq!(rig.offsets(), [] as [u64; 0]);
+    rig.ack(sub, 3, 0, 3);
+    assert_eq!(rig.offsets(), [1]);
+}
+
+#[test]
+fn a_suspect_goes_to_no_stuck_consumer_while_another_takes_messages() {
+    let mut rig = Rig::new();
+    let sub = two_suspects(&mut rig);
+    rig.consumer(sub, 3, 10);
+    rig.consumer(sub, 4, 10);
+    let placed = |got: &Got| (got.session, got.offset);
+    assert_eq!(Vec::from_iter(rig.run().iter().map(placed)), [(3, 0), (4, 1)]);
+    rig.report_started(4, 1);
+    rig.ack(sub, 4, 1, 3);
+    // Session 3 stays alive, but starts nothing.
+    let again = (0..70).find_map(|_| {
+        rig.queue.renew(SessionId(3), rig.now);
+        rig.run_for(1_000).first().map(|(_, got)| placed(got))
+    });
+    assert_eq!(again, Some((4, 0)));
+}
+
+#[test]
+fn the_last_attempt_after_a_lost_session_shares_its_session_with_no_other() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub_with(topic, "s", SubscriptionConfig { max_attempts: 2, ..plain() });
+    rig.publish(topic, 2);
+    rig.consumer(sub, 1, 1);
+    rig.consumer(sub, 2, 1);
+    assert_eq!(rig.offsets(), [0, 1]);
+    rig.report_started(2, 1);
+    rig.queue.detach(SessionId(2), rig.now);
+    crash(&mut rig, 1, 1);
+    rig.consumer(sub, 3, 10);
+    assert_eq!(Vec::from_iter(rig.run().iter().map(|got| got.attempt)), [2]);
+}
+
 #[test]
 fn a_suspect_is_charged_even_if_its_session_ends_in_steps() {
     let mut rig = Rig::large();

@@ -33,14 +33,12 @@ fn live(rig: &mut Rig, sub: SubscriptionId, session: u64, crashes: impl Fn(usize
 
 #[test]
 fn a_crash_loop_kills_none_of_the_messages_that_it_has_not_reached() {
-    for (level, dead) in [(Level::Outages, 27), (Level::NEWEST, 0)] {
-        let mut rig = Rig::at(level);
-        let sub = backlog(&mut rig, 30, 60_000);
-        for session in 1..=15 {
-            live(&mut rig, sub, session, |done, _| done == 1);
-        }
-        assert_eq!(rig.view(sub).dead, dead);
+    let mut rig = Rig::new();
+    let sub = backlog(&mut rig, 30, 60_000);
+    for session in 1..=15 {
+        live(&mut rig, sub, session, |done, _| done == 1);
     }
+    assert_eq!(rig.view(sub).dead, 0);
 }
 
 #[test]
@@ -62,13 +60,11 @@ fn a_message_that_crashes_its_consumer_before_the_start_is_reported_dies_alone()
 
 #[test]
 fn a_consumer_that_starts_nothing_within_hold_max_kills_nothing() {
-    for (level, any_dead) in [(Level::Outages, true), (Level::NEWEST, false)] {
-        let mut rig = Rig::at(level);
-        let sub = backlog(&mut rig, 2, 60_000);
-        rig.consumer(sub, 1, 1_000);
-        for _ in 0..10 {
-            wait_out_hold_max(&mut rig, 1);
-        }
-        assert_eq!(rig.view(sub).dead > 0, any_dead);
+    let mut rig = Rig::new();
+    let sub = backlog(&mut rig, 2, 60_000);
+    rig.consumer(sub, 1, 1_000);
+    for _ in 0..10 {
+        wait_out_hold_max(&mut rig, 1);
     }
+    assert_eq!(rig.view(sub).dead, 0);
 }

@@ -2,31 +2,10 @@
 
 use super::*;
 
-/// Returns a subscription with retries in every state.
+/// Returns a subscription of the first level with retries in every state.
 fn retries_of_all_kinds() -> (Rig, SubscriptionId) {
-    let mut rig = Rig::at(Level::First);
-    let topic = rig.topic("t");
-    let config = SubscriptionConfig { max_attempts: 50, ..plain() };
-    let sub = rig.sub_with(topic, "s", config);
-    rig.publish(topic, 5);
-    rig.consumer(sub, 1, 100);
-    let soon = Settlement::Nack { delay_ms: Some(1_000), code: 5, reason: String::new() };
-    for _ in 0..13 {
-        for Got { offset, delivery, .. } in rig.run() {
-            match (offset, delivery) {
-                (0, _) | (1, 1) | (3, 1..=2) => rig.settle(sub, 1, offset, delivery, soon.clone()),
-                (2, 1) => rig.settle(sub, 1, offset, delivery, release()),
-                (4, 1) => rig.settle(sub, 1, offset, delivery, reject()),
-                // Leave the message's last lease open.
-                _ => continue,
-            };
-        }
-        rig.wait(2_000);
-        rig.queue.renew(SessionId(1), rig.now);
-    }
-    crate::tests::dead::redrive_all(&mut rig);
-    rig.run();
-    (rig, sub)
+    let name = "snapshot::legacy::retries_of_every_format_migrate_unchanged";
+    (Rig::before_raise(Level::First, name), SubscriptionId(1))
 }
 
 /// Returns the chunks of a state without its tables, under an older format number.
@@ -79,22 +58,10 @@ fn retries_of_every_format_migrate_unchanged() {
 
 #[test]
 fn delays_overrides_dead_letters_and_aliases_migrate_unchanged() {
-    let mut rig = Rig::at(Level::First);
-    let topic = rig.topic("t");
-    rig.sub(topic, "s");
-    let mut message = Message::new("m");
-    message.delay_ms = 60_000;
-    message.ttl_ms = 90_000;
-    message.max_attempts = 7;
-    rig.publish(topic, 2);
-    rig.publish_messages(topic, &[message]);
-    let offset = Offset(0);
-    let count = 2;
-    let ranges = vec![crate::OffsetRun { offset, count }];
-    rig.apply(&Record::Damaged { topic, ranges });
-    let filter = millpond_protocol::control::DeadFilter { limit: Some(1), ..Default::default() };
-    crate::tests::dead::redrive(&mut rig, filter, None, RedriveTarget::Topic);
-    rig.run();
+    // Messages 0 and 1 are dead, and 0 is redriven as message 3. Message 2 has a delay, a TTL and attempts of its own.
+    let name = "snapshot::legacy::delays_overrides_dead_letters_and_aliases_migrate_unchanged";
+    let rig = Rig::before_raise(Level::First, name);
+    let topic = rig.queue.topic_id("t").unwrap();
 
     let dead = rig.queue.dead_topic("t", "s").unwrap();
     let state = &rig.queue.topics[&topic];

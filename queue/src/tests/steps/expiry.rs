@@ -5,8 +5,8 @@ use millpond_protocol::SubscriptionMode;
 use super::*;
 
 /// Returns a topic with `MANY` messages whose own TTL has passed. A stream subscription keeps them.
-fn with_expired(level: Level, ttl_ms: Option<u64>) -> (Rig, TopicId, SubscriptionId) {
-    let mut rig = Rig::at(level);
+fn with_expired(ttl_ms: Option<u64>) -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::new();
     rig.is_large = true;
     let config = TopicConfig { ttl_ms, ..TopicConfig::default() };
     let topic = rig.topic_with("t", config);
@@ -21,7 +21,7 @@ fn with_expired(level: Level, ttl_ms: Option<u64>) -> (Rig, TopicId, Subscriptio
 
 #[test]
 fn a_new_subscription_finds_the_expired_messages_in_steps_even_after_a_restart() {
-    let (mut rig, topic, _) = with_expired(Level::NEWEST, None);
+    let (mut rig, topic, _) = with_expired(None);
     let before = rig.queue.work();
     let sub = rig.sub(topic, "s");
     assert!(rig.queue.work() - before < 4 * STEP_ROWS_MAX as u64);
@@ -36,27 +36,21 @@ fn a_new_subscription_finds_the_expired_messages_in_steps_even_after_a_restart()
 
 #[test]
 fn a_stream_seek_reads_few_of_many_settings_at_once() {
-    for (level, rows) in
-        [(Level::First, MANY), (Level::Accounting, STEP_ROWS_MAX as u64), (Level::Causes, 0)]
-    {
-        let (mut rig, topic, subscription) = with_expired(level, None);
-        let to = StartPosition::Earliest;
-        rig.apply(&Record::SubscriptionSeek { subscription, to });
-        assert_eq!(rig.queue.topics[&topic].expirations.len(), rows);
-        rig.apply(&Record::TopicDelete { topic });
-        assert!(rig.queue.expiry_rescans.is_empty());
-    }
+    let (mut rig, topic, subscription) = with_expired(None);
+    let to = StartPosition::Earliest;
+    rig.apply(&Record::SubscriptionSeek { subscription, to });
+    assert_eq!(rig.queue.topics[&topic].expirations.len(), 0);
+    rig.apply(&Record::TopicDelete { topic });
+    assert!(rig.queue.expiry_rescans.is_empty());
 }
 
 #[test]
 fn deleting_the_last_subscription_reclaims_the_expired_messages_in_steps() {
-    for (level, first) in [(Level::First, MANY), (Level::NEWEST, STEP_ROWS_MAX as u64)] {
-        let (mut rig, topic, subscription) = with_expired(level, Some(2_000));
-        rig.apply(&Record::SubscriptionDelete { subscription });
-        assert_eq!(rig.queue.first_kept(topic).0, first);
-        rig.rounds();
-        assert_eq!(rig.queue.first_kept(topic).0, MANY);
-    }
+    let (mut rig, topic, subscription) = with_expired(Some(2_000));
+    rig.apply(&Record::SubscriptionDelete { subscription });
+    assert_eq!(rig.queue.first_kept(topic).0, STEP_ROWS_MAX as u64);
+    rig.rounds();
+    assert_eq!(rig.queue.first_kept(topic).0, MANY);
 }
 
 #[test]

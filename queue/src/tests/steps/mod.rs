@@ -175,19 +175,14 @@ fn a_seek_in_steps_delivers_nothing_until_it_ends_even_after_a_restart() {
 }
 
 #[test]
-fn a_small_operation_and_any_at_the_first_level_take_one_record() {
+fn a_small_operation_takes_one_record() {
     let (rig, topic, _) = with_retries(Rig::large(), 512);
-    assert_eq!(rig.queue.plan_bulk(&Record::TopicPurge { topic }), None);
-    let mut rig = Rig::at(Level::First);
-    rig.is_large = true;
-    let topic = rig.topic("t");
-    rig.publish_like(topic, MANY, |message| message.delay_ms = 1_000);
     assert_eq!(rig.queue.plan_bulk(&Record::TopicPurge { topic }), None);
 }
 
 /// Returns a rig in which `MANY` delays have just ended, and a topic without any.
-fn with_ended_delays(level: Level) -> (Rig, SubscriptionId, TopicId) {
-    let mut rig = Rig::at(level);
+fn with_ended_delays() -> (Rig, SubscriptionId, TopicId) {
+    let mut rig = Rig::new();
     rig.is_large = true;
     let topic = rig.topic("t");
     let other = rig.topic("other");
@@ -200,7 +195,7 @@ fn with_ended_delays(level: Level) -> (Rig, SubscriptionId, TopicId) {
 
 #[test]
 fn very_many_delays_that_end_at_once_hold_up_no_other_record() {
-    let (mut rig, sub, other) = with_ended_delays(Level::NEWEST);
+    let (mut rig, sub, other) = with_ended_delays();
     assert!(rig.work_of(|rig| _ = rig.publish(other, 1)) < 2 * DISPATCH_WORK_MAX);
     assert_eq!(rig.work_of(|rig| _ = rig.publish(other, 1)), 0);
     rig.consumer(sub, 1, 1_000);
@@ -217,55 +212,43 @@ fn very_many_delays_that_end_at_once_hold_up_no_other_record() {
 
 #[test]
 fn delays_that_end_on_a_quiet_broker_are_not_left_to_the_next_record() {
-    let (mut rig, _, other) = with_ended_delays(Level::NEWEST);
+    let (mut rig, _, other) = with_ended_delays();
     assert_spread(&rig.rounds().0);
     assert!(rig.work_of(|rig| _ = rig.publish(other, 1)) < 2 * DISPATCH_WORK_MAX);
     assert_eq!(rig.queue.topics[&TopicId(1)].delays.len(), 0);
 }
 
 #[test]
-fn at_the_first_level_any_record_ends_all_delays_that_are_over() {
-    let (mut rig, _, other) = with_ended_delays(Level::First);
-    assert_eq!(rig.dispatch(), []);
-    rig.publish(other, 1);
-    assert_eq!(rig.queue.topics[&TopicId(1)].delays.len(), 0);
-}
-
-#[test]
 fn an_ack_that_releases_very_many_rows_trims_them_in_steps() {
-    for (level, first) in [(Level::First, MANY), (Level::NEWEST, STEP_ROWS_MAX as u64)] {
-        let mut rig = Rig::at(level);
-        rig.is_large = true;
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        rig.publish_like(topic, MANY, |message| message.max_attempts = 3);
-        rig.consumer(sub, 1, 0);
-        rig.lease(sub, 1, 0, MANY as u32);
-        rig.acks(sub, 1, &[(1, 1, MANY as u32 - 1), (0, 1, 1)]);
-        assert_eq!(rig.queue.first_kept(topic).0, first);
-        rig.rounds();
-        assert_eq!(rig.queue.first_kept(topic).0, MANY);
-    }
+    let mut rig = Rig::new();
+    rig.is_large = true;
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish_like(topic, MANY, |message| message.max_attempts = 3);
+    rig.consumer(sub, 1, 0);
+    rig.lease(sub, 1, 0, MANY as u32);
+    rig.acks(sub, 1, &[(1, 1, MANY as u32 - 1), (0, 1, 1)]);
+    assert_eq!(rig.queue.first_kept(topic).0, STEP_ROWS_MAX as u64);
+    rig.rounds();
+    assert_eq!(rig.queue.first_kept(topic).0, MANY);
 }
 
 #[test]
 fn very_many_messages_with_settings_are_reclaimed_in_steps() {
-    for (level, rows) in [(Level::First, MANY), (Level::NEWEST, STEP_ROWS_MAX as u64)] {
-        let mut rig = Rig::at(level);
-        rig.is_large = true;
-        let topic = rig.topic("t");
-        let sub = rig.sub(topic, "s");
-        rig.publish_like(topic, MANY + 1, |message| message.ttl_ms = 1_000_000);
-        rig.consumer(sub, 1, 0);
-        rig.lease(sub, 1, 0, MANY as u32 + 1);
-        rig.acks(sub, 1, &[(1, 1, MANY as u32)]);
-        let ranges = rig.queue.unneeded_between(topic, Offset(0), Offset(MANY + 1), 1);
-        rig.apply(&Record::Reclaim { topic, ranges });
-        assert_eq!(rig.queue.topics[&topic].reclaimed.len(), rows);
-        rig.rounds();
-        let state = &rig.queue.topics[&topic];
-        assert_eq!((state.reclaimed.len(), state.expirations.len()), (MANY, 1));
-    }
+    let mut rig = Rig::new();
+    rig.is_large = true;
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish_like(topic, MANY + 1, |message| message.ttl_ms = 1_000_000);
+    rig.consumer(sub, 1, 0);
+    rig.lease(sub, 1, 0, MANY as u32 + 1);
+    rig.acks(sub, 1, &[(1, 1, MANY as u32)]);
+    let ranges = rig.queue.unneeded_between(topic, Offset(0), Offset(MANY + 1), 1);
+    rig.apply(&Record::Reclaim { topic, ranges });
+    assert_eq!(rig.queue.topics[&topic].reclaimed.len(), STEP_ROWS_MAX as u64);
+    rig.rounds();
+    let state = &rig.queue.topics[&topic];
+    assert_eq!((state.reclaimed.len(), state.expirations.len()), (MANY, 1));
 }
 
 #[test]

@@ -4,8 +4,8 @@ use super::*;
 use crate::limits::REVOCATIONS_MAX;
 
 /// Returns a subscription whose session 1 holds `MANY` leases, of first deliveries or of retries.
-fn with_leases(level: Level, of_retries: bool) -> (Rig, TopicId, SubscriptionId) {
-    let mut rig = Rig::at(level);
+fn with_leases(of_retries: bool) -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::new();
     rig.is_large = true;
     let (mut rig, topic, sub) = with_retries(rig, if of_retries { MANY } else { 512 });
     if !of_retries {
@@ -42,7 +42,7 @@ fn very_many_revoked_leases_are_reported_in_steps() {
         (Record::TopicDelete { topic }, false, None),
         (Record::SubscriptionDelete { subscription }, false, None),
     ] {
-        let (mut rig, ..) = with_leases(Level::NEWEST, of_retries);
+        let (mut rig, ..) = with_leases(of_retries);
         let begin = rig.queue.plan_bulk(&record).unwrap();
         let mut lost = Vec::new();
         let mut steps = vec![step(&mut rig, &begin, &mut lost)];
@@ -62,13 +62,10 @@ fn very_many_revoked_leases_are_reported_in_steps() {
 }
 
 #[test]
-fn a_revoked_lease_that_is_not_reported_yet_settles_nothing_and_is_gone_after_a_restart() {
-    let (mut rig, _, subscription) = with_leases(Level::Accounting, true);
-    let to = StartPosition::Earliest;
-    let seek = Record::SubscriptionSeek { subscription, to };
-    rig.apply(&rig.queue.plan_bulk(&seek).unwrap());
+fn a_revoked_lease_that_is_not_reported_yet_refuses_a_nack_and_is_gone_after_a_restart() {
+    let (mut rig, topic, subscription) = with_leases(true);
+    rig.apply(&rig.queue.plan_bulk(&Record::TopicPurge { topic }).unwrap());
     let refused = late(millpond_protocol::control::MessageState::Ready);
-    assert_eq!(rig.ack(subscription, 1, MANY - 1, 2), refused);
     assert_eq!(rig.nack(subscription, 1, MANY - 2, 2), refused);
     rig.queue = Queue::restore(rig.queue.options.clone(), rig.queue.chunks().into_iter()).unwrap();
     rig.apply(&Record::Start { recovery_epoch: 1 });
@@ -76,8 +73,7 @@ fn a_revoked_lease_that_is_not_reported_yet_settles_nothing_and_is_gone_after_a_
     assert!(resumed.leases.is_empty());
     rig.end(1);
     rig.consumer(subscription, 2, MANY);
-    let got = rig.run();
-    assert!(got.iter().map(|got| got.offset).eq(0..MANY));
-    assert!(got.iter().all(|got| got.attempt == 1));
+    assert_eq!(rig.run(), []);
+    assert_eq!(rig.view(subscription).backlog, 0);
     rig.queue.check_invariants();
 }

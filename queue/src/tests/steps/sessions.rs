@@ -77,12 +77,3 @@ fn a_session_can_resume_after_a_restart_between_the_steps_of_its_end() {
     let resumed = rig.queue.attach(SessionId(1), 101, rig.now).unwrap();
     assert_eq!(resumed.leases.len() as u64, 2 * LEASE_ENDINGS_MAX);
 }
-
-#[test]
-fn at_the_first_level_a_session_ends_in_one_record() {
-    let (mut rig, _) = with_leases(Rig::at(Level::First), 2 * LEASE_ENDINGS_MAX, 0);
-    assert!(!rig.queue.close_in_steps(SessionId(1), rig.now));
-    lose_session(&mut rig);
-    let proposals = rig.dispatch();
-    assert!(matches!(proposals[..], [Proposal::Log(Record::SessionEnd { .. })]));
-}

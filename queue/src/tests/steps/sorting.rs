@@ -1,9 +1,8 @@
-//! Lanes that start among many redriven messages, and many dead letters that a filter has excluded.
+//! Lanes that start among many redriven messages.
 
-use millpond_protocol::filter::Filter;
+use millpond_protocol::MessageView;
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{MessageView, SubscriptionMode};
 
 use super::*;
 use crate::limits::STRAGGLERS_LISTED_MAX;
@@ -38,8 +37,8 @@ impl Rig {
 }
 
 /// Returns a subscription with `LETTERS` dead letters, and a consumer without credit.
-fn with_dead_letters(level: Level) -> (Rig, SubscriptionId) {
-    let mut rig = Rig::at(level);
+fn with_dead_letters() -> (Rig, SubscriptionId) {
+    let mut rig = Rig::new();
     rig.is_large = true;
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
@@ -50,8 +49,8 @@ fn with_dead_letters(level: Level) -> (Rig, SubscriptionId) {
 }
 
 /// Turns priorities on while all but a few of the dead letters have been redriven. Also returns the work of that.
-fn with_new_lanes(level: Level) -> (Rig, SubscriptionId, u64) {
-    let (mut rig, sub) = with_dead_letters(level);
+fn with_new_lanes() -> (Rig, SubscriptionId, u64) {
+    let (mut rig, sub) = with_dead_letters();
     rig.redrive_matching(DeadFilter { limit: Some(LETTERS - 9), ..DeadFilter::default() });
     let rules = SubscriptionRules::new().priorities(true);
     let work = rig.work_of(|rig| assert_eq!(rig.set_rules(sub, rules), Applied::Done));
@@ -60,9 +59,8 @@ fn with_new_lanes(level: Level) -> (Rig, SubscriptionId, u64) {
 
 #[test]
 fn new_lanes_list_few_of_very_many_redriven_messages_and_deliver_all() {
-    let (mut rig, sub, work) = with_new_lanes(Level::NEWEST);
-    let (.., unbounded) = with_new_lanes(Level::First);
-    assert!(3 * work < 2 * unbounded, "{work} of {unbounded}");
+    let (mut rig, sub, work) = with_new_lanes();
+    assert!(work < LETTERS, "{work}");
     // Stop among the unlisted ones, redrive more behind them, and restart.
     (0..3).for_each(|_| assert!(rig.sort_once()));
     rig.redrive_matching(DeadFilter::default());
@@ -78,7 +76,7 @@ fn new_lanes_list_few_of_very_many_redriven_messages_and_deliver_all() {
 
 /// Returns a subscription with priorities, whose `LETTERS - 9` redriven messages are unsorted and past their TTL.
 fn with_overdue_unsorted() -> (Rig, SubscriptionId) {
-    let (mut rig, sub, _) = with_new_lanes(Level::NEWEST);
+    let (mut rig, sub, _) = with_new_lanes();
     let patch = TopicPatch { ttl_ms: Some(Some(1_000)), ..TopicPatch::default() };
     let topic = TopicId(1);
     rig.apply(&Record::TopicUpdate { topic, patch });
@@ -112,41 +110,4 @@ fn overdue_redriven_messages_expire_as_they_are_sorted() {
     }
     assert_eq!((backlog, rig.view(sub).dead), (0, LETTERS));
     rig.queue.check_invariants();
-}
-
-#[test]
-fn a_stream_passes_very_many_unseen_dead_letters_without_visiting_each() {
-    for is_commit in [true, false] {
-        let (mut rig, _) = with_dead_letters(Level::Accounting);
-        let dead = rig.queue.dead_topic("t", "s").unwrap();
-        let mode = SubscriptionMode::Stream;
-        let subscription = rig.sub_with(dead, "stream", SubscriptionConfig { mode, ..plain() });
-        // This one keeps the dead letters, so that nothing is trimmed.
-        rig.sub(dead, "slow");
-        let create = Record::SubscriptionCreate {
-            topic: dead,
-            name: "pager",
-            config: plain(),
-            start: StartPosition::Earliest,
-        };
-        let rules = SubscriptionRules::new().filter(Filter::new(["@key=a"]).unwrap());
-        rig.apply(&create.with_rules(crate::Rules::Subscription(rules)).unwrap());
-        while rig.sort_once() {}
-        let unseen = |rig: &Rig| rig.queue.topics[&dead].dead_letters.unseen.len();
-        assert_eq!(unseen(&rig), LETTERS);
-        rig.open(subscription, 2);
-        let session = SessionId(2);
-        let next = Offset(LETTERS - 7);
-        let to = StartPosition::At(next);
-        let record = if is_commit {
-            Record::Commit { subscription, session, next }
-        } else {
-            Record::SubscriptionSeek { subscription, to }
-        };
-        let work = rig.work_of(|rig| drop(rig.apply(&record)));
-        assert!(work < LETTERS / 2, "{work}");
-        assert_eq!(unseen(&rig), 7);
-        let letters = &rig.queue.topics[&dead].dead_letters;
-        letters.unseen.check_invariants();
-    }
 }

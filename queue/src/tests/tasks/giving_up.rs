@@ -45,10 +45,3 @@ fn a_running_job_dies_at_once_and_keeps_its_place_until_its_handler_stops() {
         assert_eq!(sorted(shop.drain()), [0, 1]);
     }
 }
-
-#[test]
-fn older_members_are_sent_no_such_change() {
-    let mut shop = Shop::on(Rig::at(Level::Tasks), rules());
-    let refusal = give_up(&mut shop, 0).unwrap_err();
-    assert!(refusal.message.contains("needs feature level 5"));
-}

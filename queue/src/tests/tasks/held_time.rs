@@ -64,12 +64,12 @@ impl Shop {
 }
 
 #[test]
-fn a_trickle_of_hopeless_jobs_piles_up_only_below_level_7() {
+fn a_trickle_of_hopeless_jobs_does_not_pile_up() {
     let waiting =
-        |level| shop(level, 6 * HOUR_MS).waiting_of_hopeless(30 * MINUTE_MS, 24 * HOUR_MS);
-    assert_eq!(waiting(Level::Failures), 48);
+        shop(Level::NEWEST, 6 * HOUR_MS).waiting_of_hopeless(30 * MINUTE_MS, 24 * HOUR_MS);
+
     // Six hours' worth is 12.
-    assert!(matches!(waiting(Level::NEWEST), 12..=15));
+    assert!(matches!(waiting, 12..=15));
 }
 
 #[test]
@@ -120,10 +120,10 @@ fn a_night_without_probes_does_not_count() {
 
 #[test]
 fn hopeless_jobs_die_even_if_they_come_faster_than_the_probes_can_end_them() {
-    let waiting = |level| shop(level, HOUR_MS).waiting_of_hopeless(3 * MINUTE_MS, 6 * HOUR_MS);
-    assert_eq!(waiting(Level::Failures), 120);
+    let waiting = shop(Level::NEWEST, HOUR_MS).waiting_of_hopeless(3 * MINUTE_MS, 6 * HOUR_MS);
+
     // An hour's worth is 20. Each job needs about five probes, and there are only three for each.
-    assert!(matches!(waiting(Level::NEWEST), 20..120));
+    assert!(matches!(waiting, 20..120));
 }
 
 #[test]

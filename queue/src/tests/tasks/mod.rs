@@ -6,7 +6,6 @@ mod giving_up;
 mod held_time;
 mod idle_workers;
 mod in_flight;
-mod legacy_outages;
 mod limits;
 mod lost_workers;
 mod outages;
@@ -110,7 +109,13 @@ impl Shop {
                 let bytes = batch(&self.published[offset.0 as usize..][..1], 1..);
                 step.push(Some(&MessageView::split(&bytes).unwrap().0));
             }
-            self.rig.apply(&step.finish_first());
+            let record = step.finish_first();
+            // The state of level 4, which some tests of the raise begin with, cannot hold an index.
+            let is_index = matches!(&record, Record::Tasks(it) if matches!(it.change, crate::TaskChange::Index(_)));
+            if is_index && !self.rig.queue.has_level(Level::Outages) {
+                return;
+            }
+            self.rig.apply(&record);
         }
     }
 
@@ -334,7 +339,7 @@ fn sending_order_holds_where_an_earlier_release_promised_it() {
     };
     let older = |rules| {
         let mut shop = Shop::on(Rig::at(Level::Causes), self::rules());
-        shop.rig.apply(&Record::Level(Level::Tasks.number()));
+        shop.rig.apply(&Record::Level(Level::NEWEST.number()));
         shop.update(SubscriptionPatch::default(), rules);
         shop
     };
@@ -367,19 +372,6 @@ fn a_delay_that_ends_does_not_hide_the_age_of_a_backlog() {
         shop.send("a");
         assert_eq!(shop.status("a").oldest_ready_ms, Some(60_000));
     }
-}
-
-#[test]
-fn tasks_need_their_feature_level() {
-    let mut shop = Shop::on(Rig::at(Level::Causes), rules());
-    let queue = &mut shop.rig.queue;
-    let now = shop.rig.now;
-    let registered =
-        queue.register_worker(shop.sub, Registration::default(), Statement::default(), now);
-    assert!(registered.unwrap_err().message.contains("level 4"));
-    let loggable = |order| queue.loggable_subscription_rules(rules().task_order(order));
-    assert!(loggable(TaskOrder::Fair).is_err());
-    assert_eq!(loggable(TaskOrder::Auto), Ok(rules()));
 }
 
 #[test]

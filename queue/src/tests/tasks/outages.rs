@@ -296,13 +296,20 @@ fn the_codes_of_a_fair_queue_are_outage_errors_of_its_tasks() {
 
 #[test]
 fn an_upgrade_keeps_a_hold_and_saves_a_job_that_was_judged_bad() {
-    let mut shop = shop_at(Level::Tasks, rules(), 5);
-    shop.work(&with_bad([0]), 4_000, one_call);
-    assert!(shop.rig.queue.explain(shop.sub, Offset(0), shop.rig.now).unwrap().failures > 0);
-    shop.send(&"call ".repeat(50));
-    shop.work(&down(Some(0..u64::MAX)), 30_000, nothing);
-    let since = shop.status("call").outage.unwrap().since;
-    shop.rig.apply(&Record::Level(Level::Outages.number()));
+    // At level 4, job 0 was judged bad among good ones. Then 50 more jobs met an outage, which has lasted for 30 s.
+    let name = "tasks::outages::an_upgrade_keeps_a_hold_and_saves_a_job_that_was_judged_bad";
+    let rig = Rig::before_raise(Level::Tasks, name);
+    let topic = rig.queue.topic_id("t").unwrap();
+    let sub = rig.queue.subscription_id(topic, "s").unwrap();
+    assert!(rig.queue.explain(sub, Offset(0), rig.now).unwrap().failures > 0);
+    let tasks = rig.queue.subscriptions[&sub].tasks().unwrap();
+    let since = tasks.row(tasks.id("call").unwrap()).breaker.outage().unwrap().since;
+    let published = vec![job("call"); rig.queue.topics[&topic].next as usize];
+    let mut shop = Shop { rig, topic, sub, published, worker: "", takes: 0 };
+    shop.rig.apply(&Record::Level(Level::NEWEST.number()));
+
+    let policy = attempts(5).breaker_codes(vec![DOWN]);
+    shop.register("w", SLOTS as u32, &[("call", policy), ("mail", attempts(1))]);
     assert_eq!((shop.take(8), shop.status("call").outage.unwrap().since), (vec![], since));
     assert_eq!(shop.work(&with_bad([0]), 200_000, one_call).dead, NONE);
     assert_eq!(shop.rig.queue.subscriptions[&shop.sub].retries.waiting(), 1);
@@ -354,18 +361,16 @@ fn tasks_that_fail_in_part_leave_half_of_the_slots_to_others() {
 }
 
 #[test]
-fn a_new_step_restarts_a_jobs_clock_and_from_level_6_so_does_a_changed_value() {
+fn a_new_step_or_a_changed_value_restarts_a_jobs_clock() {
     let value = millpond_protocol::call::SavedValue::new;
-    for (level, second, dead) in [
-        (Level::Outages, value("b", "1").step(), 0),
-        (Level::Outages, value("b", "1"), 1),
-        (Level::Failures, value("b", "1").step(), 0),
-        (Level::Failures, value("a", "1").step(), 1),
-        (Level::Failures, value("a", "1"), 1),
-        (Level::Failures, value("a", "2"), 0),
-        (Level::Failures, value("b", "1"), 0),
+    for (second, dead) in [
+        (value("b", "1").step(), 0),
+        (value("a", "1").step(), 1),
+        (value("a", "1"), 1),
+        (value("a", "2"), 0),
+        (value("b", "1"), 0),
     ] {
-        let mut shop = shop_at(level, rules().breaker_max_ms(60_000), 1);
+        let mut shop = shop(rules().breaker_max_ms(60_000), 1);
         let dead_after = |shop: &mut Shop, values| {
             shop.rig.wait(61_000);
             assert_eq!(shop.take(1), [0]);

@@ -145,21 +145,15 @@ fn a_long_run_is_not_failing_and_counts_for_ten_minutes() {
 }
 
 #[test]
-fn a_night_without_workers_counts_only_below_level_6() {
-    for (first, second, dies) in [
-        (Level::Outages, Level::Outages, true),
-        (Level::Outages, Level::Failures, false),
-        (Level::Failures, Level::Failures, false),
-    ] {
-        let mut shop = shop(first, rules());
+fn a_night_without_workers_does_not_count_even_before_an_upgrade() {
+    for level in [Level::Outages, Level::NEWEST] {
+        let mut shop = shop(level, rules());
         shop.send("call");
         shop.fail_for(30 * MINUTE_MS);
         shop.rig.wait(NIGHT_MS);
-        if second > first {
-            shop.rig.apply(&Record::Level(second.number()));
-        }
+        shop.rig.apply(&Record::Level(Level::NEWEST.number()));
         shop.fail_for(28 * MINUTE_MS);
-        assert_eq!(shop.has_dead(), dies);
+        assert!(!shop.has_dead());
         shop.fail_for(3 * MINUTE_MS);
         assert!(shop.has_dead());
         shop.rig.check_replay();

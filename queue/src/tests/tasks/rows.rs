@@ -206,10 +206,8 @@ fn stated_tasks_have_a_limit_of_their_own_and_crowd_out_no_job() {
     shop.send("unstated");
     assert_eq!(shop.counts("unstated")[0], 1);
 
-    for (level, queues) in [(Level::Outages, 5), (Level::Failures, 20)] {
-        let mut shop = Shop::on(Rig::at(level), rules());
-        assert_eq!(state_in_other_queues(&mut shop, 21), queues);
-    }
+    let mut shop = Shop::on(Rig::new(), rules());
+    assert_eq!(state_in_other_queues(&mut shop, 21), 20);
 }
 
 #[test]

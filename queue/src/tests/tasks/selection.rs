@@ -333,7 +333,7 @@ fn selections_equal_a_plain_scan_through_random_changes_a_snapshot_and_an_upgrad
         shop.register("w", 16, &["a", "b", "rare"].map(|name| (name, policy.clone())));
         for step in 0..240 {
             if is_upgraded && step == 120 {
-                shop.rig.apply(&Record::Level(Level::Outages.number()));
+                shop.rig.apply(&Record::Level(Level::NEWEST.number()));
             }
             shop.act_at_random(&mut draw);
             counted += u32::from(shop.check_counts());
@@ -376,7 +376,7 @@ fn an_upgrade_indexes_earlier_jobs_in_steps_and_recounts_the_postponed_ones() {
     assert!(shop.check_selections(&shop.rig.queue) > 0 && !shop.check_counts());
     assert_eq!(shop.index_rows(), 0, "level 4 has the rows of its release");
 
-    shop.rig.apply(&Record::Level(Level::Outages.number()));
+    shop.rig.apply(&Record::Level(Level::NEWEST.number()));
     shop.send_one(job("a"));
     assert_eq!(shop.take(1).len(), 1, "no delivery waits for the index");
     while shop.rig.queue.has_unsorted() {

@@ -38,20 +38,19 @@ fn an_operator_goes_before_the_code_and_the_code_before_the_queue() {
 
 #[test]
 fn an_overridden_rate_inherits_no_burst() {
-    for level in [Level::Tasks, Level::NEWEST] {
-        let mut shop = Shop::on(Rig::at(level), rules());
-        let rate = || TaskRules::new().rate_per_day(86_400);
-        shop.register("w", 1, &[("a", rate().burst(9))]);
-        for (overrides, burst) in [(rate(), 1), (rate().burst(5), 5), (rate(), 1)] {
-            shop.control("a", |it| it.set_rules(overrides));
-            assert_eq!(shop.status("a").burst, Some(burst));
-            assert_eq!(shop.status("a").overridden, ["rate"]);
-        }
+    let mut shop = Shop::on(Rig::new(), rules());
+    let rate = || TaskRules::new().rate_per_day(86_400);
+    shop.register("w", 1, &[("a", rate().burst(9))]);
+    for (overrides, burst) in [(rate(), 1), (rate().burst(5), 5), (rate(), 1)] {
+        shop.control("a", |it| it.set_rules(overrides));
+        assert_eq!(shop.status("a").burst, Some(burst));
+        assert_eq!(shop.status("a").overridden, ["rate"]);
     }
 }
 
 #[test]
 fn a_setting_of_a_higher_level_is_warned_of_and_applies_after_the_upgrade() {
+    // No setting is newer than the lowest level that is served, so an old one stands in for the next.
     let mut shop = Shop::on(Rig::at(Level::Tasks), rules());
     let policy = outage_max(72).max_attempts(3).backoff_max_ms(5_000).rate_per_day(0);
     shop.register("w", 1, &[("a", policy)]);
@@ -62,7 +61,7 @@ fn a_setting_of_a_higher_level_is_warned_of_and_applies_after_the_upgrade() {
     assert!(text.starts_with("outage_max does not apply yet"), "{text}");
     assert_eq!(shop.rig.queue.statement_warnings(shop.sub, "w"), [text]);
 
-    shop.rig.apply(&Record::Level(Level::Outages.number()));
+    shop.rig.apply(&Record::Level(Level::NEWEST.number()));
     shop.rig.wait(3_000);
     shop.heartbeat("w");
     assert_eq!(hours(&shop, "a"), 72);

@@ -44,8 +44,8 @@ impl Shop {
     }
 }
 
-fn one_job(level: Level) -> Shop {
-    let mut shop = Shop::on(Rig::at(level), rules());
+fn one_job() -> Shop {
+    let mut shop = Shop::on(Rig::new(), rules());
     shop.register("w", 16, &[("a", TaskRules::new())]);
     shop.send("a");
     shop
@@ -54,27 +54,24 @@ fn one_job(level: Level) -> Shop {
 #[test]
 fn a_job_is_retrying_after_a_failure_and_delayed_after_a_release() {
     use PendingState::{Delayed, Retrying};
-    // An older entry does not show whether a release has followed its failure.
-    for (level, last) in [(Level::Outages, Retrying), (Level::Failures, Delayed)] {
-        let mut shop = one_job(level);
-        shop.retake();
-        shop.settle(0, RELEASE);
-        assert_eq!(shop.agreed_state(), Delayed);
-        shop.retake();
-        shop.fail(0, 0);
-        assert_eq!(shop.agreed_state(), Retrying);
+    let mut shop = one_job();
+    shop.retake();
+    shop.settle(0, RELEASE);
+    assert_eq!(shop.agreed_state(), Delayed);
+    shop.retake();
+    shop.fail(0, 0);
+    assert_eq!(shop.agreed_state(), Retrying);
 
-        let own = Collection::Subscription(shop.sub);
-        let now = shop.rig.now;
-        let later = Change::Reschedule(now.plus_ms(MINUTE_MS));
-        let edit = shop.rig.queue.edit_record(own, later, &[Offset(0)], now);
-        shop.rig.apply(&edit.unwrap());
-        assert_eq!(shop.agreed_state(), Retrying);
-        shop.retake();
-        shop.settle(0, RELEASE);
-        shop.rig.restart_from_snapshot();
-        assert_eq!(shop.agreed_state(), last);
-    }
+    let own = Collection::Subscription(shop.sub);
+    let now = shop.rig.now;
+    let later = Change::Reschedule(now.plus_ms(MINUTE_MS));
+    let edit = shop.rig.queue.edit_record(own, later, &[Offset(0)], now);
+    shop.rig.apply(&edit.unwrap());
+    assert_eq!(shop.agreed_state(), Retrying);
+    shop.retake();
+    shop.settle(0, RELEASE);
+    shop.rig.restart_from_snapshot();
+    assert_eq!(shop.agreed_state(), Delayed);
 }
 
 #[test]
@@ -92,7 +89,7 @@ fn a_released_message_of_a_plain_topic_counts_as_delayed() {
 
 #[test]
 fn only_its_waits_as_a_misfit_in_a_row_use_up_a_jobs_hour() {
-    let mut shop = one_job(Level::Failures);
+    let mut shop = one_job();
     assert_eq!(shop.retake(), None);
     shop.settle(0, Action::Release { delay_ms: Some(120 * MINUTE_MS) });
     shop.rig.wait(120 * MINUTE_MS);
@@ -115,12 +112,4 @@ fn only_its_waits_as_a_misfit_in_a_row_use_up_a_jobs_hour() {
 
     shop.settle(0, Action::Release { delay_ms: None });
     assert_eq!(shop.retake(), Some(1_000), "a worker has run it");
-}
-
-#[test]
-fn below_its_feature_level_the_worker_counts_a_misfits_waits() {
-    let mut shop = one_job(Level::Outages);
-    shop.retake();
-    shop.misfit(1_000);
-    assert_eq!(shop.retake(), None);
 }

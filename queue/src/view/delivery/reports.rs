@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use millpond_protocol::call::{Explanation, MessageOutcome, Stack};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::history::Stacks;
@@ -36,9 +35,6 @@ impl Queue {
                 Ok(json) => explanation.result = Some(json.into()),
                 Err(text) => explanation.result_error = Some(text.into()),
             }
-        } else if acked_at.is_some() && !self.has_level(Level::Causes) {
-            let text = "results are not kept until the cluster is upgraded; run `millpond cluster upgrade`";
-            explanation.result_error = Some(text.to_owned());
         }
         let stack = |(text, failed_at): (Box<str>, _)| {
             let mut stack = Stack::default();

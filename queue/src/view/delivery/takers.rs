@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
-use crate::level::Level;
 use crate::limits::TAKER_NAME;
 use crate::queue::Queue;
 use crate::state::subscription::redelivery::Retry;
@@ -31,9 +30,9 @@ pub struct AttemptFlags {
     /// For a push that an operator has made run again, when the message was finished before.
     pub rerun_of: Option<Timestamp>,
     /// The delay with which a worker is to release the job if it cannot run it, or 0 if the job has waited long enough for a
-    /// deployment. `None` unless it is a task's job that has been released, and below feature level 6.
+    /// deployment. `None` unless it is a task's job that has been released.
     pub misfit_wait_ms: Option<u32>,
-    /// The time from which jobs were stored at feature level 7. `None` below it, and in a subscription without tasks.
+    /// The time from which jobs were stored at feature level 7. `None` in a subscription without tasks.
     pub strict_fields_from: Option<Timestamp>,
 }
 
@@ -103,7 +102,7 @@ impl Queue {
         let may_rerun = has_returned || sub.delivery_base > 0;
         let released = retry.as_ref().filter(|retry| retry.releases > 0);
         let misfit_wait_ms = released
-            .filter(|_| self.has_level(Level::Failures) && sub.tasks().is_some())
+            .filter(|_| sub.tasks().is_some())
             .map(|retry| retry.wait().next_misfit_delay_ms());
         let is_suspect = retry
             .is_some_and(|retry| retry.needs_isolation(self.max_attempts(sub, offset.0, &retry)));
@@ -111,8 +110,7 @@ impl Queue {
             is_last,
             is_suspect,
             misfit_wait_ms,
-            strict_fields_from: (self.has_level(Level::Holds) && sub.tasks().is_some())
-                .then_some(self.strict_fields_from),
+            strict_fields_from: sub.tasks().map(|_| self.strict_fields_from),
             rerun_of: may_rerun.then(|| self.rerun_of(sub, offset.0)).flatten(),
         }
     }

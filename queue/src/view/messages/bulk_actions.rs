@@ -1,10 +1,8 @@
 //! The progress of bulk actions, also in the forms that redrives and SQS move tasks have.
 
 use millpond_protocol::call::{BulkActionStatus, ListBulkActions, ListRedrives, RedriveStatus};
-use millpond_protocol::control::RedriveTarget;
 
 use crate::queue::Queue;
-use crate::record::Change;
 use crate::state::bulk_actions::action::BulkAction;
 use crate::state::bulk_actions::table::FINISHED_BULK_ACTIONS_MAX;
 
@@ -16,11 +14,7 @@ impl Queue {
             filter.topic.as_ref().is_none_or(|topic| *topic == plan.topic)
                 && (filter.subscription.is_none() || filter.subscription == plan.subscription)
         };
-        let legacy = Vec::from_iter(
-            self.bulk_actions.legacy.iter().map(|(key, action)| (key, action.to_bulk_action())),
-        );
-        let all =
-            self.bulk_actions.all.iter().chain(legacy.iter().map(|(key, action)| (*key, action)));
+        let all = self.bulk_actions.all.iter();
         // Every SQS queue remembers its own move tasks, which together could be too many for one reply.
         let (ended_moves, others): (Vec<_>, Vec<_>) = all
             .filter(is_wanted)
@@ -38,15 +32,6 @@ impl Queue {
         let subscription = filter.subscription.clone();
         let bulk_actions = self.list_bulk_actions(&ListBulkActions { topic, subscription });
         bulk_actions.into_iter().filter_map(as_redrive).collect()
-    }
-
-    /// Returns whether a bulk action is returning dead letters to this subscription.
-    pub(crate) fn is_redriving(&self, topic: &str, subscription: &str) -> bool {
-        self.bulk_actions.running().any(|(_, BulkAction { plan, pace, .. })| {
-            pace.proposed
-                && plan.change == Change::Redrive(RedriveTarget::Subscription)
-                && (&*plan.topic, plan.subscription.as_deref()) == (topic, Some(subscription))
-        })
     }
 }
 

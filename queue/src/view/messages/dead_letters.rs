@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
-use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+use millpond_protocol::{Offset, Timestamp, TopicId};
 
-use crate::level::Level;
 use crate::limits::DEAD_SCAN_MAX;
 use crate::queue::Queue;
-use crate::record::StartPosition;
 use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
 use crate::state::topic::Topic;
 use crate::view::backlog::dead;
@@ -140,59 +138,6 @@ impl Queue {
         let mut letters = matcher.select(&dead.dead_letters).peekable();
         letters.peek().is_some()
             && letters.all(|(_, letter)| is_gone(letter.source, letter.subscription_id))
-    }
-
-    /// Returns the topic's first offset if a seek to `start` would drop redriven messages that lie at or after `start`
-    /// but have been trimmed from the topic. While a redrive step is pending, any dead message of the subscription may
-    /// become one of them.
-    ///
-    /// No seek does so from `Level::Causes` on.
-    #[must_use]
-    pub fn seek_would_drop_redriven(
-        &self,
-        id: SubscriptionId,
-        start: StartPosition,
-    ) -> Option<Offset> {
-        let sub = self.subscriptions.get(&id).filter(|_| !self.has_level(Level::Causes))?;
-        let topic = self.topics.get(&sub.topic)?;
-        let from = match start {
-            StartPosition::Earliest => 0,
-            StartPosition::Latest => return None,
-            StartPosition::At(offset) => offset.0,
-        };
-        let is_redriven = self.bulk_actions.legacy.values().any(|redrive| {
-            redrive.pace.proposed
-                && redrive.target == RedriveTarget::Subscription
-                && (&redrive.source_topic, &redrive.subscription) == (&topic.name, &sub.name)
-        });
-        let is_redriven = is_redriven || self.is_redriving(&topic.name, &sub.name);
-        let dead = sub.dead.first_in(from..).filter(|_| is_redriven);
-        let waiting = sub.reopened.next_present(from).into_iter();
-        let oldest = waiting.chain(dead).min()?;
-        (oldest < topic.first).then_some(Offset(topic.first))
-    }
-
-    /// Checks whether a seek would expire an unfinished redriven message, whose age it counts from the publish again. If
-    /// so, returns the first offset that is young enough.
-    ///
-    /// No seek does so from `Level::Causes` on.
-    #[must_use]
-    pub fn seek_would_expire_redriven(
-        &self,
-        id: SubscriptionId,
-        start: StartPosition,
-        now: Timestamp,
-    ) -> Option<Offset> {
-        let sub = self.subscriptions.get(&id).filter(|_| !self.has_level(Level::Causes))?;
-        let topic = self.topics.get(&sub.topic)?;
-        let oldest = sub.arrivals.first_from(match start {
-            StartPosition::Earliest => 0,
-            StartPosition::Latest => return None,
-            StartPosition::At(offset) => offset.0,
-        })?;
-        let lifetime_ms = sub.redriven_lifetime_ms(topic)?;
-        let young = topic.index.older_end(now, lifetime_ms, topic.next);
-        (oldest < young).then_some(Offset(young))
     }
 
     /// Returns a page of the dead letters of (`topic`, `subscription`) in `dead`, starting at `from`. A page may be

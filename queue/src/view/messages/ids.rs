@@ -6,7 +6,6 @@ use millpond_protocol::control::{IDENTITY_RUNS_MAX, IdentityRun, StreamHistory};
 use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{LogIndex, Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Identity, IdentityRecord, Record};
 use crate::state::identities::Identities;
@@ -49,7 +48,7 @@ impl Queue {
         self.identities.may_be_former_store(Identity::of(store_id))
     }
 
-    /// Returns the record that begins an identity, which must be random. It needs `Level::Tasks`.
+    /// Returns the record that begins an identity, which must be random.
     #[must_use]
     pub fn identity_record(&self, identity: Identity) -> Record<'static> {
         let store = self.identities.store;
@@ -62,11 +61,11 @@ impl Queue {
         self.identities.current()
     }
 
-    /// Returns the identity that the log had after an applied entry, or `None` below `Level::Holds`. Once there is a
-    /// result for the last entry, it stays the same for a million starts.
+    /// Returns the identity that the log had after an applied entry. Once there is a result for the last entry, it
+    /// stays the same for a million starts.
     #[must_use]
     pub fn identity_at(&self, index: LogIndex) -> Option<Identity> {
-        self.identities.of_entry(index).filter(|_| self.has_level(Level::Holds))
+        self.identities.of_entry(index)
     }
 
     #[must_use]

@@ -120,10 +120,7 @@ impl Queue {
             return false;
         };
         let is_full = sub.free_leases() == 0 || sub.outages().next().is_some();
-        let gets_none = sub.dispatch.is_draining(session)
-            || self.sessions.get(&session).is_some_and(|session| {
-                session.live.isolated.is_some() || session.left_to_hold() == 0
-            });
+        let gets_none = self.sessions.get(&session).is_some_and(|it| it.left_to_hold() == 0);
         let waits = |ack: &AckRun| {
             let first = ack.offset.0;
             let end = ack.offset.0.saturating_add(ack.run.into());

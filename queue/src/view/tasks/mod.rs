@@ -112,7 +112,6 @@ impl Queue {
         let survey = self.task_survey(id, now)?;
         let TaskSurvey { sub, topic, tasks, .. } = survey;
         let is_exact = survey.is_current
-            && !tasks.is_legacy
             && !sub.is_held()
             && !sub.has_unsorted(topic)
             && tasks.row(TaskId::OTHER).jobs.is_empty()
@@ -351,7 +350,7 @@ impl TaskSurvey<'_> {
         let waiting = waiting.count() as u64 + self.awaiting_runs.get(&id).unwrap_or(&0);
         jobs.ready = jobs.ready.saturating_sub(waiting);
         let is_probed = |kind| self.sub.is_probed((id, None), kind);
-        let held = if task.breaker.outage().is_some() || is_probed(JobKind::Untried) {
+        let held = if is_probed(JobKind::Untried) {
             jobs.ready
         } else if is_probed(JobKind::Tried) {
             // At least this many of its failing jobs are ready.

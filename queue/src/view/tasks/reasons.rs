@@ -4,7 +4,6 @@ use millpond_protocol::Timestamp;
 use millpond_protocol::call::WaitReason;
 
 use crate::state::subscription::Subscription;
-use crate::state::subscription::tasks::BreakerRules;
 use crate::state::topic::Topic;
 use crate::view::wait_reason::reason;
 
@@ -38,9 +37,7 @@ pub(in crate::view) fn task_reasons(
         reasons.push(reason("task_paused", "its task is paused", command("resume", "")));
     }
     let kind = sub.job_kind(offset);
-    let rules = BreakerRules::of(&sub.rules);
-    let is_probed = sub.is_probed((id, sub.fair_key(offset)), kind);
-    if is_probed || task.breaker.probe_allowance(kind, rules, now).is_some() {
+    if sub.is_probed((id, sub.fair_key(offset)), kind) {
         let error = task.last_failure.as_ref().map_or("", |it| &it.error);
         let text = format!(
             "its task has an outage, so only probes are delivered until one succeeds; the task's last error was: {}",

@@ -265,7 +265,7 @@ impl Dispatcher<'_> {
             return u64::MAX;
         }
         let given = pass.given.get(&id).copied().unwrap_or(0);
-        let allowance = self.sub.task_allowance(task, kind, given, self.now);
+        let allowance = task.allowance(given, self.now);
         pass.wake_at(allowance.more_at);
         let free = self.sub.free_places(id, self.now);
         allowance.count.min(free.saturating_sub(given)).min(self.paced_room(pass, (id, None), kind))

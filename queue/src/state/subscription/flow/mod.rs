@@ -297,13 +297,8 @@ impl Subscription {
             .saturating_sub(self.leases.count() + self.dispatch.count + self.stopping.count())
     }
 
-    /// Returns how many more messages a session may be given apart from its credit. It gets none while it is emptied
-    /// for a suspect or holds one, and only a few while it is slow.
+    /// Returns how many more messages a session may be given apart from its credit. It gets only a few while it is slow.
     pub fn session_allowance(&self, session: &Session, now: Timestamp) -> u64 {
-        let is_isolating = session.live.isolated.is_some() && !session.is_empty();
-        if is_isolating || self.dispatch.is_draining(session.id) {
-            return 0;
-        }
         match self.sessions.len() {
             0 | 1 => session.left_to_hold(),
             _ => session.left_to_hold().min(session.left_to_buffer(now)),

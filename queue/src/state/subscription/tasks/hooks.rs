@@ -9,7 +9,7 @@ use millpond_protocol::{SubscriptionId, Timestamp};
 use super::{Event, Task, TaskId, Tasks};
 use crate::planted::tasks::TaskBug;
 use crate::state::subscription::Subscription;
-use crate::state::subscription::flow::{Allowance, BREAKER_MS_DEFAULT, PROBE_MS_DEFAULT};
+use crate::state::subscription::flow::{BREAKER_MS_DEFAULT, PROBE_MS_DEFAULT};
 use crate::state::subscription::lease::LeaseRun;
 
 /// The settings of the subscription that the outages of its tasks follow.
@@ -153,29 +153,15 @@ impl Subscription {
         own.unwrap_or_else(|| BreakerRules::of(&self.rules).max_ms)
     }
 
-    /// Returns how many more jobs of this kind a task's limits and breaker allow, beyond `given` that are not applied yet.
-    /// A probe is allowed only if there are none of those.
-    pub fn task_allowance(
-        &self,
-        task: &Task,
-        kind: JobKind,
-        given: u64,
-        now: Timestamp,
-    ) -> Allowance {
-        let own = task.allowance(given, now);
-        let rules = BreakerRules::of(&self.rules);
-        match task.breaker.probe_allowance(kind, rules, now) {
-            Some(probe) if own.count > 0 => {
-                Allowance { count: probe.count.saturating_sub(given), ..probe }
-            }
-            _ => own,
-        }
-    }
-
     /// Returns whether its task allows a lease of this message.
     pub fn task_admits(&self, offset: u64, now: Timestamp) -> bool {
         let task = self.task(offset).filter(|task| task.is_restricted());
-        task.is_none_or(|task| self.task_allowance(task, self.job_kind(offset), 0, now).count > 0)
+        task.is_none_or(|task| {
+            // Only the breaker of level 4 allows no more than a probe here.
+            let rules = BreakerRules::of(&self.rules);
+            let probe = task.breaker.probe_allowance(self.job_kind(offset), rules, now);
+            task.allowance(0, now).count > 0 && probe.is_none_or(|probe| probe.count > 0)
+        })
     }
 
     /// Notes a new lease of a job that has been ready since `ready_at`, if that is known.

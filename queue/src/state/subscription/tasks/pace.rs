@@ -159,15 +159,10 @@ impl Subscription {
     /// Describes a task's outage, if it has one.
     pub fn task_outage(&self, id: TaskId) -> Option<TaskOutage> {
         let tasks = self.tasks()?;
+        let streak = tasks.outages().streaks.get(&(id, None)).filter(|it| it.is_outage())?;
         let mut outage = TaskOutage::default();
-        (outage.since, outage.probe_at) = match tasks.row(id).breaker.outage() {
-            Some(legacy) => (legacy.since, legacy.probe_at),
-            None => {
-                let streak =
-                    tasks.outages().streaks.get(&(id, None)).filter(|it| it.is_outage())?;
-                (streak.since, streak.last_at.plus_ms(streak.gap_ms(BreakerRules::of(&self.rules))))
-            }
-        };
+        outage.since = streak.since;
+        outage.probe_at = streak.last_at.plus_ms(streak.gap_ms(BreakerRules::of(&self.rules)));
         let first = tasks.failing_since(id, Timestamp(u64::MAX));
         let first_at = first.map_or(outage.since, |(_, at)| at);
         outage.free_until =

@@ -19,7 +19,6 @@ use millpond_protocol::{
 
 use self::survey::Facts;
 pub use self::survey::Survey;
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{BulkRecord, Keep, Record, Rules};
 use crate::rules::capacity::eviction::Eviction;
@@ -147,11 +146,7 @@ impl Queue {
         let redriven = unfinished.count_between(0, uncounted_end) - without_redriven;
         let mut impact = Impact::default();
         impact.removed = self.purge_count(topic) + redriven;
-        impact.dropped = if topic.subscriptions.is_empty() && topic.ledger.is_none() {
-            impact.removed
-        } else {
-            unfinished.len()
-        };
+        impact.dropped = unfinished.len();
         Some(impact)
     }
 
@@ -217,11 +212,6 @@ impl Queue {
             affected.expire(sub, &rules, expired.clone(), facts);
             affected.expire_waiting(expired, facts);
         }
-        // Until a cluster has been upgraded, a new filter also tests the backlog that is not sorted yet.
-        affected.depends_on_filter |= !self.has_level(Level::Accounting)
-            && rules.filter.is_some()
-            && rules.filter != sub.rules.filter
-            && sub.frontier().unwrap_or(sub.ack_floor) < topic.next;
         Some(affected.impact())
     }
 
@@ -285,7 +275,7 @@ impl Queue {
         };
         let unclaimed = self.unclaimed(topic, evicted);
         affected.dropped.insert_all(&unclaimed, 0);
-        if let Some(expired) = expired.filter(|_| topic.ledger.is_some()) {
+        if let Some(expired) = expired {
             let mut alive = difference(&facts.own_ttls, &facts.past_own_ttl);
             alive.insert_all(topic.dead_letters.offsets(), 0);
             let unclaimed = self.unclaimed(topic, expired.clone());
@@ -300,16 +290,12 @@ impl Queue {
     }
 
     fn evicted(&self, topic: &Topic, facts: &Facts) -> Evicted {
-        if self.has_level(Level::Causes)
-            && let Some(Eviction { end, returned, .. }) = self.whole_eviction(topic)
-        {
+        if let Some(Eviction { end, returned, .. }) = self.whole_eviction(topic) {
             return Evicted { end, returned: Some(returned) };
         }
         let end = match topic.config.on_limit {
             OnLimit::RefusePublish => 0,
-            OnLimit::DeadLetter | OnLimit::Drop => {
-                self.eviction_end(topic, u64::MAX, &facts.returned)
-            }
+            OnLimit::DeadLetter | OnLimit::Drop => self.eviction_end(topic, &facts.returned),
         };
         Evicted { end, returned: None }
     }

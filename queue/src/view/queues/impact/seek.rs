@@ -8,7 +8,6 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 use super::{Affected, Facts, difference};
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{Keep, StartPosition};
 use crate::rules::admin::seek::Seek;
@@ -42,14 +41,12 @@ impl Queue {
         let before = sub.unfinished(0..topic.next);
         let mut after = OffsetSet::default();
         after.insert_gaps(&closed, target..topic.next);
-        if self.has_level(Level::Causes) {
-            let seek = Seek::new(topic, to, keep, now);
-            after.insert_within(&before, 0..seek.passed(sub).start);
-            after.insert_all(&before, target);
-            after.insert_common(&before, &facts.due_later);
-            if !seek.is_to_latest {
-                after.insert_difference(sub.arrivals.offsets(), &facts.returned_earlier, 0..target);
-            }
+        let seek = Seek::new(topic, to, keep, now);
+        after.insert_within(&before, 0..seek.passed(sub).start);
+        after.insert_all(&before, target);
+        after.insert_common(&before, &facts.due_later);
+        if !seek.is_to_latest {
+            after.insert_difference(sub.arrivals.offsets(), &facts.returned_earlier, 0..target);
         }
 
         let mut affected = Affected { dropped: difference(&before, &after), ..Affected::default() };
@@ -124,20 +121,18 @@ impl Queue {
         let topic = self.topics.get_mut(&self.subscriptions.get(&id)?.topic)?;
         topic.book_all(expired, Cause::Expired);
         let (sub, topic) = self.subscription_and_topic(id)?;
-        if self.has_level(Level::Causes) {
-            if sub.sorting.is_none() || topic.config.on_limit != OnLimit::Drop {
-                // The expired messages make room.
-                let later = self.evicted(topic, facts);
-                // But the messages before the replay do not wait for it to be sorted, unless a filter may exclude it.
-                if sub.sorting.is_none() || sub.rules.filter.is_some() {
-                    eviction = later;
-                } else if eviction.end > first_replayed {
-                    eviction = later;
-                    eviction.end = eviction.end.max(first_replayed);
-                }
+        if sub.sorting.is_none() || topic.config.on_limit != OnLimit::Drop {
+            // The expired messages make room.
+            let later = self.evicted(topic, facts);
+            // But the messages before the replay do not wait for it to be sorted, unless a filter may exclude it.
+            if sub.sorting.is_none() || sub.rules.filter.is_some() {
+                eviction = later;
+            } else if eviction.end > first_replayed {
+                eviction = later;
+                eviction.end = eviction.end.max(first_replayed);
             }
-            affected.dropped.insert_all(&self.unclaimed(topic, 0..eviction.end), 0);
         }
+        affected.dropped.insert_all(&self.unclaimed(topic, 0..eviction.end), 0);
         for sub in self.subscriptions_of(topic) {
             affected.evict(sub, topic, &eviction);
         }

@@ -13,7 +13,6 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{SubscriptionId, Timestamp, TopicConfig, TopicId};
 
 use super::{Affected, Lifetime, updated_rules};
-use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{
     BulkRecord, CountedRedrive, EditRecord, Keep, LetterCounts, Record, StartPosition,
@@ -179,8 +178,7 @@ impl Queue {
                 let may_be_handled = !is_purge && !self.topics.get(topic)?.subscriptions.is_empty();
                 let reads_all =
                     filter.offsets.is_empty() && (filter.reason.is_some() || may_be_handled);
-                // Members of the first level would not understand a redrive that brings its counts.
-                if !reads_all || !(is_purge || self.has_level(Level::Accounting)) {
+                if !reads_all {
                     return None;
                 }
                 let letters = (
@@ -191,7 +189,7 @@ impl Queue {
                 needs.topic = *topic;
                 needs.letters = Some(letters);
             }
-            Record::Edit(edit) if self.has_level(Level::Causes) => {
+            Record::Edit(edit) => {
                 let EditRecord::StartBulkAction(plan) = &**edit else {
                     return None;
                 };

@@ -112,14 +112,14 @@ pub struct TaskOutage {
     pub since: Timestamp,
     pub is_holding: bool,
     /// The earliest time at which a job that has failed before is tried again, and the wait after that.
-    pub probe_at: Timestamp,
+    probe_at: Timestamp,
     wait_ms: u64,
     /// The offset of such a job, while it runs.
     probe: Option<u64>,
     /// The offsets of the untried probes that run, their bucket, and their number so far.
     untried: [Option<u64>; UNTRIED_RUNNING_MAX],
     untried_full_at_ns: u64,
-    pub untried_probes: u64,
+    untried_probes: u64,
 }
 
 /// A job's failures that the breaker has counted.

@@ -3,6 +3,7 @@
 
 mod calls;
 mod hidden;
+mod levels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -52,7 +52,7 @@ impl Queue {
         }
         if self.must_return_in_place(&letter) {
             let text = "this dead letter belongs to a group whose follow-up has yet to run, and the group would not know \
-                        an edited copy below feature level 6; redrive it unchanged, or run `millpond cluster upgrade`";
+                        an edited copy below feature level 6";
             return Err(WireError::new(ErrorCode::WrongMode, text));
         }
         if self.would_not_wait(&letter) {

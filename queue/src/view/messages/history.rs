@@ -57,7 +57,7 @@ impl Queue {
         let (sub, topic) = self.queue_subscription(id)?;
         let mut page = FinishedPage::default();
         let mut unread = BTreeSet::new();
-        page.no_history = why_not_kept(sub, topic);
+        page.no_history = why_not_kept(topic);
         let is_wanted = |outcome| window.outcome.is_none_or(|wanted| wanted == outcome);
         let lowest = topic.first_remembered();
         let mut end = window.before.0.min(topic.next);
@@ -170,7 +170,7 @@ impl Queue {
                     None => MessageOutcome::Cancelled,
                 });
             } else {
-                explanation.no_history = Some(why_unknown(sub, topic, offset));
+                explanation.no_history = Some(why_unknown(topic, offset));
             }
         }
     }
@@ -249,27 +249,20 @@ fn outage_failures(endings: &[Ending], attempts: &Attempts) -> Option<OutageFail
     before.is_none_or(|it| it.at < attempts.at).then(|| outage.view())
 }
 
-/// Returns why a queue subscription keeps no history, if it keeps none.
-fn why_not_kept(sub: &Subscription, topic: &Topic) -> Option<WaitReason> {
-    if topic.history_ms() == 0 {
+/// Returns why a topic's queue subscriptions keep no history, if they keep none.
+fn why_not_kept(topic: &Topic) -> Option<WaitReason> {
+    (topic.history_ms() == 0).then(|| {
         let text = "the topic keeps no history of finished messages, and so no results";
-        let flag = match topic.ledger {
-            Some(_) => "--history",
-            None => "--retention",
-        };
-        let command = format!("millpond topic update {} {flag} 1d", topic.name);
-        return Some(reason("no_retention", text, Some(command)));
-    }
-    let text = "the history of finished messages is not kept until the cluster is upgraded";
-    let upgrade = || Some("millpond cluster upgrade".to_owned());
-    (!sub.keeps_history(topic)).then(|| reason("not_recorded", text, upgrade()))
+        let command = format!("millpond topic update {} --history 1d", topic.name);
+        reason("no_retention", text, Some(command))
+    })
 }
 
 /// Returns why a finished message has no outcome.
-fn why_unknown(sub: &Subscription, topic: &Topic, offset: u64) -> WaitReason {
+fn why_unknown(topic: &Topic, offset: u64) -> WaitReason {
     // A trimmed message may be remembered only because it has returned to another subscription since.
     let is_retained = offset >= topic.first && topic.remembers(offset);
-    why_not_kept(sub, topic).unwrap_or_else(|| {
+    why_not_kept(topic).unwrap_or_else(|| {
         if is_retained {
             let text = "it was finished before its history was kept";
             reason("not_recorded", text, None)

@@ -119,18 +119,6 @@ fn store_output_without_ack(old: &Broker, new: &Broker, script: &str) {
 }
 
 #[test]
-fn an_output_that_is_stored_already_does_not_fail_its_redriven_message() {
-    let (old, new) = brokers("--max-attempts 1", "");
-    old.good("send orders a");
-    store_output_without_ack(&old, &new, "echo $$");
-    old.wait_for("subscription show orders work", |view| view["dead"] == 1);
-    old.good("dead-letters redrive orders work --all --wait");
-    let again = forward_output(&old, &new, "echo $$");
-    assert!(again.err.contains("1 succeeded, 0 failed"), "{again:?}");
-    assert_eq!(payloads(&new).len(), 1);
-}
-
-#[test]
 fn the_output_of_a_command_is_stored_once_for_each_replay() {
     let (old, new) = brokers("--backoff-initial 1ms", "");
     old.good("send orders a");

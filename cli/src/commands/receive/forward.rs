@@ -105,7 +105,5 @@ async fn store(delivery: &Delivery, target: &Target, output: Message) -> Result<
     let ack = state.earlier.iter().rfind(|earlier| earlier.outcome == MessageOutcome::Acked);
     let is_new = target.store(delivery, ack.map(|ack| ack.at), output).await?;
     // Without a history, a replay shows only in that the count of deliveries starts again, while their number rises.
-    // A redrive and a recall look the same, so that counts only if the subscription has had a replay.
-    let may_be_replay = !state.never_replayed && delivery.delivery() > state.deliveries;
-    Ok(is_new || ack.is_some() || !may_be_replay)
+    Ok(is_new || ack.is_some() || delivery.delivery() <= state.deliveries)
 }

@@ -35,7 +35,6 @@ impl Queue {
         explanation.max_attempts =
             self.max_attempts(sub, offset.0, retry.unwrap_or(&Retry::default()));
         explanation.deliveries = u32::from(lease.is_some());
-        explanation.never_replayed = sub.delivery_base == 0;
         explanation.consumer = lease.map(|run| {
             let session = self.sessions.get(&run.session);
             let taker = sub.leases.taker_of(run).unwrap_or(TAKER_NAME);

@@ -77,8 +77,6 @@ tagged! {
         28 => part_of: Option<PartOf>,
         /// The values that it has saved, in the order in which their names were first saved. They need the rights of `result`.
         30 => saved: Vec<SavedValueSummary>,
-        /// No seek or replay has moved the subscription, so nothing in it is delivered again after its ack.
-        31 => never_replayed: bool,
     }
 }
 

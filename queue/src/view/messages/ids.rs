@@ -61,7 +61,7 @@ impl Queue {
         self.identities.current()
     }
 
-    /// Returns the identity that the log had after an applied entry. Once there is a result for the last entry, it
+    /// Returns the identity that the log had after an applied entry. From `Level::Holds` on, a result for the last entry
     /// stays the same for a million starts.
     #[must_use]
     pub fn identity_at(&self, index: LogIndex) -> Option<Identity> {

@@ -308,8 +308,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "keep the broker running, or raise erasure.within_ms",
             ),
             Some(Obstacle::Level) => (
-                "the leader runs an older version, at a feature level without erasure",
-                "finish the rolling upgrade",
+                "no leader has raised the feature level to one with erasure",
+                "start a majority of the members on this version",
             ),
             Some(Obstacle::ClockStep) => (
                 "the log is kept so that a step of the clock can be undone",

@@ -63,8 +63,8 @@ def script(store, part_of_key, responses):
     return responses
 
 
-def add_unneeded_piece(store):
-    name = f"p/data/{0:032x}/{0:012x}-{1:012x}-{0:032x}"
+def add_unneeded_piece(store, key=0):
+    name = f"p/data/{key:032x}/{0:012x}-{1:012x}-{0:032x}"
     store.objects[name] = b"x"
     return name
 
@@ -254,6 +254,31 @@ def test_a_shutdown_leaves_the_marker_of_a_prune_whose_deletion_hangs(store, bro
     with deletion_in_flight(store, broker) as marker:
         broker.stop()
         assert marker in store.objects
+
+
+def test_a_shutdown_begins_no_further_single_deletions(store, broker, monkeypatch):
+    monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
+    pieces = {add_unneeded_piece(store, key) for key in range(900)}
+    deleting = threading.Event()
+
+    def slow_down_deletion(request):
+        if request.method == "DELETE" and request.key in pieces:
+            deleting.set()
+            time.sleep(0.5)
+
+    def deletes_after_a_change():
+        broker.cli("send", "orders", "a")
+        return deleting.is_set()
+
+    store.intercept = slow_down_deletion
+    prune_continuously(broker)
+    broker.start()
+    broker.cli("topic", "create", "orders")
+    wait_until(deletes_after_a_change, 120)
+    broker.stop()
+    left = set(store.objects.copy())
+    assert left & pieces
+    assert not [key for key in left if key.startswith("p/pruning/")]
 
 
 def test_a_leader_that_hands_over_removes_the_marker_of_its_prune(store, cluster):

@@ -363,7 +363,10 @@ impl Marker<'_> {
 
     async fn delete(&mut self, names: &[String]) -> Result<(), BackupError> {
         self.renew().await?;
-        self.repository.delete(names).await
+        // A store without `DeleteObjects` gets a request for each name, which together may outlast the wait for a stop.
+        let sweeps = self.repository.sweeps.clone();
+        self.repository.delete_while(names, move || !sweeps.is_closed()).await?;
+        if self.repository.sweeps.is_closed() { Err(BackupError::PruneStopped) } else { Ok(()) }
     }
 
     /// Deletes the marker. If the store refuses that, the marker is emptied, so that it is in no writer's way.

@@ -260,7 +260,17 @@ impl Repository {
 
     /// Deletes objects, in any order. The library sends up to 1,000 in one request, as S3 allows.
     pub(super) async fn delete(&self, names: &[String]) -> Result<(), BackupError> {
+        self.delete_while(names, || true).await
+    }
+
+    /// Like [`delete`](Self::delete), but begins no request once `goes_on` is false. It still awaits those in flight.
+    pub(super) async fn delete_while(
+        &self,
+        names: &[String],
+        goes_on: impl Fn() -> bool + Send + 'static,
+    ) -> Result<(), BackupError> {
         let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+        let paths = paths.into_iter().take_while(move |_| goes_on());
         let mut deleted = self.store.delete_stream(stream::iter(paths).boxed());
         while let Some(result) = deleted.next().await {
             match result {

@@ -16,7 +16,9 @@ export const ErrorCode = {
   LeaseLost: 60,
 } as const;
 
-export const UPGRADE = "this library needs Millpond 0.7.0 or later, at feature level 7; upgrade the broker";
+export const UPGRADE =
+  "this library needs Millpond 0.7.0 or later, at feature level 7; " +
+  "upgrade the broker, and on a cluster run `millpond cluster upgrade`";
 
 export interface ErrorDetails {
   class: ErrorClass;

@@ -8,7 +8,10 @@ from ._messages import Sent
 UNKNOWN_TOPIC = 40
 UNKNOWN_SUBSCRIPTION = 41
 MALFORMED = 48
-UPGRADE = "this library needs Millpond 0.7.0 or later, at feature level 7; upgrade the broker"
+UPGRADE = (
+    "this library needs Millpond 0.7.0 or later, at feature level 7; "
+    "upgrade the broker, and on a cluster run `millpond cluster upgrade`"
+)
 
 
 class Error(Exception):

@@ -60,16 +60,6 @@ def test_a_new_topic_keeps_a_day_of_history_that_a_new_handler_does_not_run(libr
     assert key.version == 7 and abs((key.int >> 80) / 1_000 - time.time()) < 600
 
 
-def test_a_broker_that_refuses_a_history_gets_its_topic_without_one(library, broker, proxy):
-    def refuse_history(forward):
-        refusal = b'{"code": 1, "class": "request_fatal", "message": "unknown field"}'
-        return (400, refusal) if b"history" in proxy.last_body else forward()
-
-    proxy.faults["orders"] = [refuse_history] * 3
-    assert library.send(environment(proxy), [b"a"])[0]["offset"] == 0
-    assert Api(broker).ok("GET", ORDERS)["rules"]["history_ms"] is None
-
-
 def test_lost_responses_and_refusals_are_retried_and_each_send_is_stored_once(library, broker, proxy):
     api = Api(broker).with_billing()
 

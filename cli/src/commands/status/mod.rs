@@ -190,7 +190,11 @@ mod tests {
         space.compacted_bytes = 1 << 20;
         let held = "2.0 MiB recent (not compacted yet), 40.0 KiB dead letters and errors";
         let cost = "wrote 1.0 MiB since the start, beside 9.0 MiB of commits";
-        let expected = [("held by", held.to_owned()), ("compaction", cost.to_owned())];
+        let expected = [
+            ("held by", held.to_owned()),
+            ("directory", "2.0 MiB: 2.0 MiB log".to_owned()),
+            ("compaction", cost.to_owned()),
+        ];
         assert_eq!(space_fields(&space), expected);
 
         space.result_bytes = 3 << 20;

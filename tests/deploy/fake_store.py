@@ -38,6 +38,9 @@ def error(status: int, code: str, *headers: tuple[str, str]) -> Response:
 class FakeStore(ThreadingHTTPServer):
     """Has one bucket, named `bucket`. If `intercept` returns a response, the request is not carried out."""
 
+    # Single deletions open 20 connections at once.
+    request_queue_size = 128
+
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"

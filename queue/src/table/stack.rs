@@ -44,7 +44,7 @@ pub struct Stack {
     pub descriptor: Option<u64>,
 }
 
-/// What a flush must know about the partition and its table.
+/// The facts about a partition and its table that a flush needs.
 pub struct FlushPlan {
     pub table: TableId,
     pub start: u128,

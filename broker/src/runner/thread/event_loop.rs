@@ -223,7 +223,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             && !self.writers.has_results()
     }
 
-    /// Handles the control messages that are waiting. One that arrives meanwhile, such as the next slice of a query, is
+    /// Handles the control messages that are waiting. A message that arrives meanwhile, such as the next slice of a query, is
     /// left to the next round.
     pub(in crate::runner) fn drain_control(&mut self) -> Result<(), Fatal> {
         for _ in 0..self.controls.len() {

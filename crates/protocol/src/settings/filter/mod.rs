@@ -254,7 +254,7 @@ impl Value for Filter {
 
 /// The name that stands for the message's key.
 const KEY: &str = "@key";
-/// What a condition that needs quotes counts beyond its text. All members of a cluster must agree on a filter's size.
+/// The extra size of a condition that needs quotes. All members of a cluster must agree on a filter's size.
 const QUOTING_BYTES: usize = 11;
 /// The maximum length of one condition as it is written. Quoting at most triples a condition, and adds a few bytes.
 const QUOTED_BYTES_MAX: usize = 4 * FILTER_BYTES_MAX;
